@@ -12,9 +12,11 @@ import (
 	"fmt"
 	"log"
 	"log/slog"
+	"net"
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
@@ -163,7 +165,10 @@ func (m *Membership) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	var probing sync.WaitGroup
+	probing.Go(func() { m.probeSuspects(ctx) })
 	m.reconnect(ctx)
+	probing.Wait()
 	m.ending <- struct{}{}
 	defer func() { <-m.ending }()
 	m.ended = true
@@ -205,6 +210,33 @@ func (m *Membership) reconnect(ctx context.Context) {
 				m.log.Debug("call up a lost member", "address", addr, "err", err)
 			}
 		}
+	}
+}
+
+// probeSuspects pings suspected members until ctx ends. Gossip probes one member after the other:
+// among a hundred, an agent that restarted would count as down for most of a minute.
+func (m *Membership) probeSuspects(ctx context.Context) {
+	t := time.NewTicker(graceTime)
+	defer t.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.C:
+		}
+		var pings sync.WaitGroup
+		for _, s := range m.view.suspected() {
+			pings.Go(func() {
+				addr, err := netip.ParseAddrPort(s.Addr)
+				if err == nil {
+					_, err = m.list.Ping(s.ID, net.UDPAddrFromAddrPort(addr))
+				}
+				if err == nil {
+					m.view.answered(s.ID)
+				}
+			})
+		}
+		pings.Wait()
 	}
 }
 
@@ -338,7 +370,7 @@ func (m *Membership) Alive(id string) bool { return m.view.alive(id) }
 
 // Suspect says that a node was found unreachable by other means: it counts as down at
 // once. It counts as up again when it answers a probe or contradicts, so that a false
-// alarm lasts about a second.
+// alarm lasts less than half a second.
 func (m *Membership) Suspect(id string) { m.view.suspect(id) }
 
 // Forget stops calling up a lost node, which was removed from the cluster.

@@ -216,6 +216,17 @@ func TestSuspect(t *testing.T) {
 	})
 }
 
+func TestFalseAlarmIsShortAmongMany(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := cluster(t, newWires(), 20)
+		for _, n := range nodes[1:] {
+			n.Suspect("n00")
+		}
+		took := until(t, nodes, func(n *node) bool { return n.Alive("n00") })
+		require.Less(t, took, 500*time.Millisecond)
+	})
+}
+
 func TestMetaAndWatchLosesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWires()

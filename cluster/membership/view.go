@@ -98,12 +98,15 @@ func (v *view) NotifyLeave(n *memberlist.Node) {
 	v.lost[m.ID] = m.Addr
 }
 
-// NotifyPingComplete implements memberlist.PingDelegate: a node has answered.
-func (v *view) NotifyPingComplete(n *memberlist.Node, _ time.Duration, _ []byte) {
+// NotifyPingComplete implements memberlist.PingDelegate.
+func (v *view) NotifyPingComplete(n *memberlist.Node, _ time.Duration, _ []byte) { v.answered(n.Name) }
+
+// answered notes that a member has answered a ping.
+func (v *view) answered(id string) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if since, ok := v.suspects[n.Name]; ok && time.Since(since) > graceTime {
-		v.clear(n.Name)
+	if since, ok := v.suspects[id]; ok && time.Since(since) > graceTime {
+		v.clear(id)
 	}
 }
 
@@ -162,6 +165,15 @@ func (v *view) suspect(id string) {
 	if !already {
 		v.emit(Event{Down, m})
 	}
+}
+
+func (v *view) suspected() (all []Member) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	for id := range v.suspects {
+		all = append(all, v.up[id])
+	}
+	return all
 }
 
 func (v *view) forget(id string) {
