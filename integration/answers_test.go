@@ -65,6 +65,7 @@ func TestHangingNode(t *testing.T) {
 	require.Contains(t, r.err, "node node3: no answer")
 	require.NoError(t, shared.lab.Resume(3))
 	within(t, time.Minute, "the node's return", func() bool { return docker(t, 1, "logs", c).out == "hello\n" })
+	allReady(t, shared.lab)
 }
 
 // TestCutOffNodeRemoves: a node without a quorum removes its own containers and says so.

@@ -234,6 +234,7 @@ func TestLeaderDies(t *testing.T) {
 	for _, c := range before {
 		require.Len(t, strings.Fields(ok(t, leader, "ps", "-aq", "--filter", "name=^"+c+"$")), 1, "adopted, never duplicated")
 	}
+	allReady(t, shared.lab)
 }
 
 // TestAgentDiesWhileContainersEnd checks that logs and exit codes survive.
@@ -248,6 +249,7 @@ func TestAgentDiesWhileContainersEnd(t *testing.T) {
 		return docker(t, 1, "inspect", "-f", "{{.State.Status}} {{.State.ExitCode}}", c).out == "exited 9\n"
 	})
 	require.Len(t, strings.Fields(ok(t, 2, "logs", c)), 20)
+	allReady(t, shared.lab)
 }
 
 func TestPartitionedNode(t *testing.T) {

@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
-	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -17,7 +16,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/shoal-engine/shoal/cmd/shoal/control"
 	"github.com/shoal-engine/shoal/integration/lab"
 )
 
@@ -123,13 +121,5 @@ func reconfigure(t *testing.T, l *lab.Lab, n int, added string) {
 	require.NoError(t, os.WriteFile(path, append(old, added...), 0o600))
 	require.NoError(t, l.Stop(t.Context(), n))
 	require.NoError(t, l.Start(t.Context(), n))
-	within(t, 30*time.Second, "all nodes in the cluster", func() bool {
-		for i := 1; i <= l.Nodes(); i++ {
-			nodes, err := l.Control(i).Nodes(t.Context())
-			if err != nil || len(nodes) < l.Nodes() || slices.ContainsFunc(nodes, func(n control.Node) bool { return !n.Ready() }) {
-				return false
-			}
-		}
-		return true
-	})
+	allReady(t, l)
 }

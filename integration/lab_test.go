@@ -19,6 +19,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/shoal-engine/shoal/cmd/shoal/control"
 	"github.com/shoal-engine/shoal/integration/lab"
 )
 
@@ -274,6 +275,20 @@ func heal(t *testing.T) {
 			})
 		}
 	}
+}
+
+// allReady waits until each node counts all nodes as ready.
+func allReady(t *testing.T, l *lab.Lab) {
+	t.Helper()
+	within(t, 30*time.Second, "all nodes in the cluster", func() bool {
+		for i := 1; i <= l.Nodes(); i++ {
+			nodes, err := l.Control(i).Nodes(t.Context())
+			if err != nil || len(nodes) < l.Nodes() || slices.ContainsFunc(nodes, func(n control.Node) bool { return !n.Ready() }) {
+				return false
+			}
+		}
+		return true
+	})
 }
 
 // within fails the test unless ok holds before the time is over.

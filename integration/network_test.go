@@ -149,6 +149,7 @@ func TestNetworkSurvives(t *testing.T) {
 	require.NoError(t, shared.lab.Reboot(t.Context(), 3))
 	within(t, time.Minute, "the container", func() bool { return strings.Contains(asks(t, web, db), db+" from") })
 	require.Contains(t, asks(t, db, web), web+" from")
+	allReady(t, shared.lab)
 }
 
 // TestNetworkAddressAtAnyStart: a container that its host starts by itself gets no address that another one
