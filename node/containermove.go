@@ -405,6 +405,12 @@ func (n *Node) SettleContainer(ctx context.Context, id string, mine bool) error 
 	if err != nil {
 		return err
 	}
+	// An agent that died may have sent the stop signal. The container would end later, and stay down.
+	if r := c.get(); r.Leaving != nil && r.State.active() {
+		if err := n.stop(c, api.StopOptions{}, restarts); err != nil {
+			return err
+		}
+	}
 	if err := c.op.acquire(ctx); err != nil {
 		return err
 	}
