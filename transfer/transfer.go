@@ -7,7 +7,7 @@
 // # Protocol
 //
 // A session is one stream, about one blob, from the node that fetches (the asker) to
-// one that has something of it (the holder). docs/transfer.md has the frames.
+// one that has something of it (the holder). docs/transfer-protocol.md has the frames.
 //
 // A holder answers get and next in their order, and sends have, more and peers whenever
 // there is news, also between the frames of a piece.

@@ -9,6 +9,18 @@
 // what all of them share: rules, ports, namespaces, the way to other hosts. containers plugs containers
 // into segments, and Host sets all of it up and hears what the cluster says.
 //
+// Each package below this one imports only those before it; integration/layout tests that.
+//
+//	statefile   keeps state in small files
+//	namespace   runs code in network namespaces, and pins them
+//	ipam        leases the addresses of a subnet
+//	ports       keeps the ports at which the host answers for containers
+//	links       makes bridges, and the links between them and containers
+//	overlay     joins the networks of several hosts by VXLAN
+//	tunnel      encrypts what the overlay sends
+//	rules       makes the nftables table
+//	forwarding  has the host forward containers' packets, and its own firewall let them pass
+//
 // On disk, below Config.Root:
 //
 //	endpoints/ID.json   one per container: what Connect made (see record)
