@@ -163,6 +163,8 @@ type Registries interface {
 	// Login tries credentials at the registry that a.ServerAddress names;
 	// Unauthenticated if it refuses them.
 	Login(ctx context.Context, a registry.AuthConfig) (registry.AuthResponse, error)
+	// SearchImages lists the repositories that a registry finds for a term.
+	SearchImages(ctx context.Context, o SearchOptions) ([]registry.SearchResult, error)
 	// InspectDistribution says what a reference means at its registry.
 	InspectDistribution(ctx context.Context, ref string, a registry.AuthConfig) (registry.DistributionInspect, error)
 }

@@ -173,6 +173,14 @@ type PushOptions struct {
 	Auth     registry.AuthConfig
 }
 
+// SearchOptions say what to look for in a registry.
+type SearchOptions struct {
+	Term    string // begins with the registry's host and a slash, unless it is for Docker Hub
+	Limit   int    // 0 means 25
+	Filters Filters
+	Auth    registry.AuthConfig
+}
+
 // PushResult is what the aux field of a push's progress says of each tag.
 type PushResult struct {
 	Tag, Digest string

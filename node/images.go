@@ -222,6 +222,11 @@ func (n *Node) Login(ctx context.Context, a registry.AuthConfig) (registry.AuthR
 	return n.images.Login(ctx, a)
 }
 
+// SearchImages implements api.Registries.
+func (n *Node) SearchImages(ctx context.Context, o api.SearchOptions) ([]registry.SearchResult, error) {
+	return n.images.Search(ctx, o)
+}
+
 // InspectDistribution implements api.Registries.
 func (n *Node) InspectDistribution(ctx context.Context, ref string, a registry.AuthConfig) (registry.DistributionInspect, error) {
 	return n.images.Distribution(ctx, ref, a)

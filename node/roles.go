@@ -29,6 +29,7 @@ type Images interface {
 	// Login tries credentials at a registry; Distribution asks one what a reference means.
 	Login(ctx context.Context, a registry.AuthConfig) (registry.AuthResponse, error)
 	Distribution(ctx context.Context, ref string, a registry.AuthConfig) (registry.DistributionInspect, error)
+	Search(ctx context.Context, o api.SearchOptions) ([]registry.SearchResult, error)
 	Push(ctx context.Context, o api.PushOptions) (api.Stream[api.Progress], error)
 	Load(ctx context.Context, archive io.Reader, o api.LoadOptions) (api.Stream[api.Progress], error)
 	Import(ctx context.Context, tar io.Reader, o api.ImportOptions) (api.Stream[api.Progress], error)

@@ -209,6 +209,10 @@ func (f fakeImages) Login(context.Context, registry.AuthConfig) (registry.AuthRe
 	return registry.AuthResponse{}, api.NotImplemented("no registries")
 }
 
+func (f fakeImages) Search(context.Context, api.SearchOptions) ([]registry.SearchResult, error) {
+	return nil, api.NotImplemented("no registries")
+}
+
 func (f fakeImages) Distribution(context.Context, string, registry.AuthConfig) (registry.DistributionInspect, error) {
 	return registry.DistributionInspect{}, api.NotImplemented("no registries")
 }

@@ -330,6 +330,11 @@ func (f *Fake) Login(ctx context.Context, a registry.AuthConfig) (registry.AuthR
 	return registry.AuthResponse{Status: "Login Succeeded"}, ctx.Err()
 }
 
+// SearchImages implements api.Registries: it finds the term itself.
+func (f *Fake) SearchImages(ctx context.Context, o api.SearchOptions) ([]registry.SearchResult, error) {
+	return []registry.SearchResult{{Name: o.Term}}, ctx.Err()
+}
+
 // InspectDistribution implements api.Registries, about what Serve or a push brought.
 func (f *Fake) InspectDistribution(ctx context.Context, ref string, _ registry.AuthConfig) (registry.DistributionInspect, error) {
 	var out registry.DistributionInspect

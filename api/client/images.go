@@ -164,6 +164,20 @@ func (c *Client) Login(ctx context.Context, a registry.AuthConfig) (answer regis
 	return answer, err
 }
 
+// SearchImages implements api.Registries.
+func (c *Client) SearchImages(ctx context.Context, o api.SearchOptions) (found []registry.SearchResult, err error) {
+	q, err := params().str("term", o.Term).int("limit", o.Limit).filters(o.Filters)
+	if err != nil {
+		return nil, err
+	}
+	h, err := authHeader(o.Auth)
+	if err != nil {
+		return nil, err
+	}
+	err = c.call(ctx, request{method: http.MethodGet, path: "/images/search", query: q.Values, header: h}, &found)
+	return found, err
+}
+
 // InspectDistribution implements api.Registries.
 func (c *Client) InspectDistribution(
 	ctx context.Context, ref string, a registry.AuthConfig,

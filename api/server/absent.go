@@ -22,7 +22,6 @@ func absentRoutes() []route {
 	missing := func(what string, calls ...string) {
 		add(func(*call) error { return api.NotImplemented("not supported yet: %s", what) }, calls...)
 	}
-	missing("searching for images", "GET /images/search")
 	missing("attestations", "GET /images/{name...}/attestations")
 	missing("checkpoints", "GET /containers/{id}/checkpoints", "POST /containers/{id}/checkpoints")
 	missing("cluster volumes", "PUT /volumes/{name}")

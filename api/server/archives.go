@@ -40,6 +40,9 @@ func archiveRoutes() []route {
 			body: registry.AuthConfig{}, status: 200, answer: registry.AuthResponse{}, handle: login},
 		{method: "GET", path: "/distribution/{name...}/json", id: "DistributionInspect", doc: "Ask a registry what a reference means",
 			status: 200, answer: registry.DistributionInspect{}, handle: inspectDistribution},
+		{method: "GET", path: "/images/search", id: "ImageSearch", doc: "Search a registry for images",
+			query:  []param{{"term", "string", "what to look for"}, {"limit", "integer", "of results"}, {"filters", "string", "JSON of keys and values"}},
+			status: 200, answer: []registry.SearchResult{}, handle: searchImages},
 		{method: "POST", path: "/images/load", id: "ImageLoad", doc: "Load images from an archive",
 			query: []param{{"quiet", "boolean", "without progress"}, platform},
 			body:  tarType, status: 200, answer: jsonLines, handle: loadImages},
@@ -106,6 +109,21 @@ func inspectDistribution(c *call) error {
 		return err
 	}
 	return c.json(http.StatusOK, d)
+}
+
+func searchImages(c *call) (err error) {
+	o := api.SearchOptions{Term: c.query.Get("term"), Auth: registryAuth(c.r.Header.Get(registry.AuthHeader))}
+	if o.Limit, err = c.int("limit"); err != nil {
+		return err
+	}
+	if o.Filters, err = c.filters(); err != nil {
+		return err
+	}
+	found, err := c.engine.SearchImages(c.r.Context(), o)
+	if err != nil {
+		return err
+	}
+	return c.json(http.StatusOK, append([]registry.SearchResult{}, found...)) // never null
 }
 
 // registryAuth reads X-Registry-Auth; what can't be read means anonymous, as it

@@ -24,6 +24,14 @@ func (s *Registries) Login(ctx context.Context, a authtypes.AuthConfig) (authtyp
 	return authtypes.AuthResponse{Status: "Login Succeeded"}, nil
 }
 
+// Search asks a registry for repositories.
+func (s *Registries) Search(ctx context.Context, o api.SearchOptions) ([]authtypes.SearchResult, error) {
+	if s.cfg.Registry == nil {
+		return nil, api.Unavailable("this node reaches no registries")
+	}
+	return s.cfg.Registry.Search(ctx, o)
+}
+
 // Distribution says what a reference means at its registry, and on which platforms
 // it runs. It fetches no layers and keeps nothing.
 func (s *Registries) Distribution(ctx context.Context, ref string, a authtypes.AuthConfig) (authtypes.DistributionInspect, error) {
