@@ -20,7 +20,7 @@ import (
 
 func imageCommand(g *globals) *cobra.Command {
 	cmd := &cobra.Command{Use: "image", Short: "See where images are, bring them to hosts, check them"}
-	cmd.AddCommand(imageWhereCommand(g), imageCopyCommand(g), imageVerifyCommand(g), imagePrivateCommand(g), imagePublicCommand(g))
+	cmd.AddCommand(imageWhereCommand(g), imageCopyCommand(g), imageVerifyCommand(g), imagePrivateCommand(g), imagePublicCommand(g), imageSlimCommand(g))
 	return cmd
 }
 
