@@ -21,6 +21,7 @@ ASROOT     := $(if $(SUDO),-exec 'sudo -E -H env "PATH=$(PATH)" "GOMODCACHE=$(sh
 TESTFLAGS  ?= -shuffle=on -timeout 15m $(ASROOT)
 COMPOSE    := bin/docker-compose-v5.5.1
 BUILDX     := bin/docker-buildx-v0.37.0
+BUILDKITD  := bin/buildkitd-v0.33.1
 # Reads what `go test -json` prints: shows failures, and fails if a test was skipped.
 REPORT     := bin/testreport
 # Whole clusters in fake time run without the race detector: its runtime fails its
@@ -56,7 +57,7 @@ $(INIT): node/dockerinit/program/init.c | packages-build
 
 # BuildKit, and what runs its steps, are programs of their own: few hosts build, and these start with
 # the first build.
-$(BUILDER)/shoal-builder.gz: go.mod $(shell find node/builder/program node/builder/steps -name '*.go' 2>/dev/null) | packages-build
+$(BUILDER)/shoal-builder.gz: go.mod $(shell find node/builder/program node/builder/placement node/builder/steps -name '*.go' 2>/dev/null) | packages-build
 	CGO_ENABLED=0 $(GO) build -v -tags '$(TAGS)' -trimpath -ldflags '-s -w' -o bin/shoal-builder ./node/builder/program
 	gzip -c bin/shoal-builder >$@
 
@@ -99,6 +100,12 @@ $(BUILDX):
 		CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-s -w -X github.com/docker/buildx/version.Version=$(@:bin/docker-buildx-%=%)' \
 			-o $(CURDIR)/$@ github.com/docker/buildx/cmd/buildx
 
+# BuildKit's own daemon, which benchmarks compare with.
+$(BUILDKITD):
+	dir=$$(mktemp -d) && trap 'rm -rf $$dir' EXIT && cd $$dir && $(GO) mod init buildkitd && \
+		$(GO) get github.com/moby/buildkit/cmd/buildkitd@$(@:bin/buildkitd-%=%) && \
+		CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-s -w' -o $(CURDIR)/$@ github.com/moby/buildkit/cmd/buildkitd
+
 demo: packages-demo build $(COMPOSE) ## Three hosts, one engine: a shop by Docker Compose, and the loss of a host
 	@$(SUDO) integration/demo/demo.sh
 
@@ -130,7 +137,7 @@ sim: ## Break SIM_SEEDS clusters in fake time, SIM_SEED=N replays one; have 1000
 fuzz: ## Fuzz every decoder of outside bytes, FUZZTIME each
 	@integration/fuzz.sh $(or $(FUZZTIME),20s)
 
-bench: build bin/webapp bin/mkimage $(COMPOSE) ## Measure against the peers a user would pick instead
+bench: build bin/webapp bin/mkimage $(COMPOSE) $(BUILDX) $(BUILDKITD) ## Measure against the peers a user would pick instead
 	@$(SUDO) env "PATH=$$PATH" integration/bench/run.sh
 
 COMPARE ?= .

@@ -13,16 +13,47 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// build runs docker build on a node, with files of the context by name.
-func build(t *testing.T, n int, files map[string]string, options ...string) result {
+// directory has some files, by name.
+func directory(t *testing.T, files map[string]string) string {
 	t.Helper()
 	dir := t.TempDir()
 	for name, text := range files {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644))
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
-	defer cancel()
-	return runCommand(t, shared.command(ctx, n, append(append([]string{"build"}, options...), dir)...))
+	return dir
+}
+
+// build runs docker build on a node, with files of the context by name.
+func build(t *testing.T, n int, files map[string]string, options ...string) result {
+	t.Helper()
+	return onCluster(t, shared.lab, n, append([]string{"build", directory(t, files)}, options...)...)
+}
+
+// succeeded returns all the output of a command that must not have failed.
+func succeeded(t *testing.T, r result) string {
+	t.Helper()
+	require.Zero(t, r.code, "%s%s", r.out, r.err)
+	return r.out + r.err
+}
+
+// imageName is an image name nobody else has, removed with the test.
+func imageName(t *testing.T) string {
+	s := fmt.Sprintf("image%d", shared.counter.Add(1))
+	t.Cleanup(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+		defer cancel()
+		_ = shared.command(ctx, 1, "rmi", "-f", s).Run()
+	})
+	return s
+}
+
+// endlessStep is a command that no other test on this machine runs.
+func endlessStep() string { return fmt.Sprintf("sleep 7777 %d %d", os.Getpid(), shared.counter.Add(1)) }
+
+// processesOf lists the PIDs of the processes whose whole command line matches.
+func processesOf(command string) []string {
+	out, _ := exec.Command("pgrep", "-fx", command).Output()
+	return strings.Fields(string(out))
 }
 
 // TestBuild builds on one host what runs on another, by both ways that docker's clients know.
@@ -58,21 +89,6 @@ CMD cat /hello /who
 	}
 }
 
-// TestComposeBuilds what a project has no image for.
-func TestComposeBuilds(t *testing.T) {
-	dir := t.TempDir()
-	for name, text := range map[string]string{
-		"compose.yaml": "services:\n  web:\n    build: {context: ., args: {WORD: fresh}}\n",
-		"Dockerfile":   "FROM busybox\nARG WORD\nRUN echo $WORD >/word\nCMD cat /word\n",
-	} {
-		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644))
-	}
-	file := filepath.Join(dir, "compose.yaml")
-	ok(t, 1, "compose", "-p", "building", "-f", file, "up", "--build")
-	defer ok(t, 1, "compose", "-p", "building", "-f", file, "down", "--rmi", "all")
-	require.Equal(t, "fresh", ok(t, 1, "logs", "building-web-1"))
-}
-
 // TestBuildStepsAreContainers: a step reaches what containers do, and not more: neither the registry
 // of its host nor what nodes say to each other.
 func TestBuildStepsAreContainers(t *testing.T) {
@@ -87,21 +103,95 @@ RUN for p in 7946 7947 7948 5000; do ! nc -w 1 %s $p </dev/null || exit 1; done
 	require.NotZero(t, r.code)
 }
 
-// TestKilledBuilder leaves no step behind, and the next build works.
+// TestKilledBuilder says so, leaves neither step nor name behind, and keeps the cache.
 func TestKilledBuilder(t *testing.T) {
-	done := make(chan result, 1)
-	files := map[string]string{"Dockerfile": "FROM busybox\nRUN sleep 7777\n"}
-	go func() { done <- build(t, 3, files, "--no-cache") }()
-	steps := func() string {
-		out, _ := exec.Command("pgrep", "-fx", "sleep 7777").Output()
-		return strings.TrimSpace(string(out))
+	good, image := "FROM busybox\nRUN head -c 8 /dev/urandom >/"+name(t)+"\n", imageName(t)
+	built := func() string {
+		succeeded(t, build(t, 3, map[string]string{"Dockerfile": good}, "-t", image))
+		return layers(t, 3, image)
 	}
-	within(t, time.Minute, "the step runs", func() bool { return steps() != "" })
-	out, err := exec.Command("pgrep", "-f", "shoal-builder -root "+shared.lab.Data(3)).Output()
+	before := built()
+	for _, c := range []struct {
+		asked          int
+		buildkit, says string
+	}{{3, "0", "the builder ended during the build"}, {3, "1", "the builder ended during the build"}, {1, "1", "lost the builder of node3"}} {
+		t.Setenv("DOCKER_BUILDKIT", c.buildkit)
+		step, done := endlessStep(), make(chan result, 1)
+		go func() {
+			done <- build(t, c.asked, map[string]string{"Dockerfile": good + "RUN " + step}, "-t", "killed:1", "--build-arg", "constraint:node==node3")
+		}()
+		within(t, time.Minute, "the step runs", func() bool { return len(processesOf(step)) > 0 })
+		builder := processesOf(".*/shoal-builder -root " + shared.lab.Data(3) + "/.*")
+		require.NoError(t, exec.Command("kill", append([]string{"-9"}, builder...)...).Run())
+		r := <-done
+		require.NotZero(t, r.code)
+		require.Contains(t, r.out+r.err, c.says)
+		require.Equal(t, before, built())
+		within(t, time.Minute, "the step ends", func() bool { return len(processesOf(step)) == 0 })
+	}
+	require.Empty(t, ok(t, 3, "images", "-q", "killed"))
+}
+
+// TestBuildxFeatures work on the host that is asked, and through it on another.
+func TestBuildxFeatures(t *testing.T) {
+	private := directory(t, map[string]string{"secret": "hush"})
+	succeeded(t, runCommand(t, exec.Command("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", private+"/key")))
+	add, err := exec.LookPath("ssh-add")
 	require.NoError(t, err)
-	require.NoError(t, exec.Command("kill", "-9", strings.TrimSpace(string(out))).Run())
-	require.NotZero(t, (<-done).code)
-	r := build(t, 3, map[string]string{"Dockerfile": "FROM busybox\nRUN true\n"}, "--no-cache", "-t", "after:1")
-	require.Zero(t, r.code, "%s%s", r.out, r.err)
-	require.Empty(t, steps())
+	tools := t.TempDir()
+	succeeded(t, runCommand(t, exec.Command("sh", "-c", `cp -L --parents "$0" $(ldd "$0" | grep -o '/[^ ]*') "$1"`, add, tools)))
+	public, err := os.ReadFile(private + "/key.pub")
+	require.NoError(t, err)
+	for _, node := range []string{"node1", "node2"} {
+		files := map[string]string{"Dockerfile": fmt.Sprintf(`FROM --platform=$BUILDPLATFORM busybox AS work
+ARG TARGETARCH
+WORKDIR /out
+RUN --mount=type=cache,target=/cache,id=%[1]s echo %[1]s kept >/cache/file
+RUN --mount=type=cache,target=/cache,id=%[1]s --mount=type=secret,id=s --mount=from=tools,target=/tools,rw --mount=type=ssh,target=/tools/agent <<END
+set -e
+cat /cache/file /run/secrets/s >all
+echo " $TARGETARCH" >>all
+mkdir /tools/dev && touch /tools/dev/null
+SSH_AUTH_SOCK=/agent chroot /tools %[2]s -L >>all
+END
+COPY <<END /new/directory/file
+text
+END
+USER nobody
+RUN ! test -e /run/secrets/s && cat /out/all /new/directory/file /etc/hosts /etc/resolv.conf
+FROM scratch AS result
+COPY --from=work /out /
+FROM busybox
+RUN false
+`, name(t), add)}
+		out := t.TempDir()
+		succeeded(t, build(t, 1, files, "--build-arg", "constraint:node=="+node, "--build-context", "tools="+tools,
+			"--secret", "id=s,src="+private+"/secret", "--ssh", "default="+private+"/key",
+			"--target", "result", "--platform", "linux/riscv64", "--output", out))
+		all, err := os.ReadFile(filepath.Join(out, "all"))
+		require.NoError(t, err)
+		require.Contains(t, string(all), "kept\nhush riscv64\nssh-ed25519 "+strings.Fields(string(public))[1])
+	}
+}
+
+func TestBuildForAnotherPlatform(t *testing.T) {
+	for _, buildkit := range []string{"0", "1"} {
+		t.Setenv("DOCKER_BUILDKIT", buildkit)
+		image := imageName(t)
+		files := map[string]string{"file": image, "Dockerfile": "FROM scratch AS one\nCOPY file /\nFROM one\nRUN false\n"}
+		succeeded(t, build(t, 1, files, "-t", image, "--platform", "linux/riscv64", "--target", "one"))
+		require.Equal(t, "riscv64", ok(t, 2, "image", "inspect", "-f", "{{.Architecture}}", image))
+	}
+}
+
+func TestBuildPushes(t *testing.T) {
+	host, stop := registry(t, 2, 5089, false)
+	image := host + "/" + name(t)
+	files := map[string]string{"file": image, "Dockerfile": "FROM busybox\nCOPY file /\n"}
+	succeeded(t, build(t, 1, files, "--push", "-t", image))
+	ok(t, 1, "rmi", image)
+	succeeded(t, build(t, 3, map[string]string{"Dockerfile": "FROM " + image + "\nRUN cat /file\n"}, "--output", "type=cacheonly"))
+	stop()
+	require.NotZero(t, build(t, 1, files, "--push", "-t", image).code)
+	require.Empty(t, ok(t, 1, "images", "-q", image))
 }

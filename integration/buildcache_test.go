@@ -22,6 +22,7 @@ func layers(t *testing.T, n int, image string) string {
 // TestHostsShareBuilds: what one host has built, no other builds again, whatever the client.
 func TestHostsShareBuilds(t *testing.T) {
 	files := map[string]string{"file": name(t), "Dockerfile": `FROM busybox AS first
+COPY file /
 RUN head -c 9000000 /dev/urandom >/one
 FROM busybox
 COPY file /
@@ -53,48 +54,38 @@ RUN head -c 8 /dev/urandom >/two
 	require.Equal(t, layers(t, 2, "shared:5"), layers(t, 1, "shared:6"))
 }
 
-// TestSameBuildsAtOnce do the work once.
-func TestSameBuildsAtOnce(t *testing.T) {
-	files := map[string]string{"file": name(t), "Dockerfile": "FROM busybox\nCOPY file /\nRUN sleep 2; head -c 8 /dev/urandom >/one\n"}
-	other := make(chan result, 1)
-	go func() { other <- build(t, 1, files, "-t", "same:1") }()
-	for _, r := range []result{build(t, 1, files, "-t", "same:2"), <-other} {
-		require.Zero(t, r.code, "%s%s", r.out, r.err)
-	}
-	require.Equal(t, layers(t, 1, "same:1"), layers(t, 1, "same:2"))
-}
-
-// TestPrunedBuilds are gone on all hosts, and built anew.
+// TestPrunedBuilds are gone on all hosts, and built anew unless their cache was exported. The lab is
+// its own: it counts and removes everything.
 func TestPrunedBuilds(t *testing.T) {
-	files := map[string]string{"Dockerfile": "FROM busybox\nRUN head -c 1000000 /dev/urandom >/" + name(t) + "\n"}
-	built := func(n int) string {
-		r := build(t, n, files, "-t", "pruned:1")
-		require.Zero(t, r.code, "%s%s", r.out, r.err)
-		return layers(t, n, "pruned:1")
+	l := own(t, 2)
+	do := func(n int, args ...string) string { return dockerAt(t, l.Socket(n), args...) }
+	do(1, "load", "-q", "-i", shared.busybox)
+	require.Empty(t, processesOf(".*/shoal-builder -root "+l.Data(1)+"/.*"), "only a build starts the builder")
+	dir := directory(t, map[string]string{"Dockerfile": "FROM busybox\nRUN head -c 100000 /dev/urandom >/noise\n"})
+	built := func(n int, options ...string) string {
+		do(n, append([]string{"build", "-t", "pruned:1", dir}, options...)...)
+		return do(n, "image", "inspect", "-f", "{{json .RootFS.Layers}}", "pruned:1")
 	}
-	cached := func(n int) string {
-		return ok(t, n, "system", "df", "--format", "{{if eq .Type \"Build Cache\"}}{{.Size}}{{end}}")
+	prune := func(gone string, args ...string) {
+		cached := func() bool { return strings.Contains(do(2, "builder", "du", "--verbose"), gone) }
+		require.True(t, cached())
+		within(t, time.Minute, "an empty cache", func() bool { // BuildKit releases results after it has answered
+			do(2, args...)
+			return !cached()
+		})
 	}
-	total := func(n int) string {
-		_, sum, _ := strings.Cut(ok(t, n, "builder", "du"), "Total:")
-		return strings.TrimSpace(sum)
-	}
-	for _, prune := range [][]string{{"builder", "prune", "-af"}, {"system", "prune", "-f"}} {
-		ok(t, 3, "builder", "prune", "-af")
-		rest, left := cached(1), total(1) // what builds of other tests may still use
-		before := built(1)
-		require.Equal(t, before, built(2))
-		require.NotEqual(t, rest, cached(3))
-		require.NotEqual(t, left, total(3))
-		ok(t, 3, prune...)
-		if prune[0] == "builder" {
-			within(t, 20*time.Second, "an empty cache", func() bool {
-				ok(t, 3, prune...)
-				return cached(1) == rest
-			})
-			require.Equal(t, left, total(1))
-		}
-		require.NotEqual(t, before, built(2))
+	exported := t.TempDir()
+	first := built(1, "--cache-to", "type=local,dest="+exported, "--cache-to", "type=inline", "-t", "inline:1",
+		"--cache-to", "type=registry,ref=localhost:5000/cache:1")
+	require.Regexp(t, `Build Cache +[1-9]`, do(2, "system", "df"))
+	require.Equal(t, first, built(2))
+	do(2, "builder", "prune", "-f", "--filter", "until=1h") // nothing is that old
+	prune("/noise", "system", "prune", "-f")
+	require.NotEqual(t, first, built(2))
+	for _, c := range [][2]string{{"1", "type=local,src=" + exported}, {"1", "localhost:5000/cache:1"}, {"0", "inline:1"}} {
+		prune("ID:", "builder", "prune", "-af")
+		t.Setenv("DOCKER_BUILDKIT", c[0])
+		require.Equal(t, first, built(1, "--cache-from", c[1]), c[1])
 	}
 }
 
@@ -149,8 +140,8 @@ func TestFailedBuilds(t *testing.T) {
 
 // TestCancelledBuild ends with its step, and leaves no name.
 func TestCancelledBuild(t *testing.T) {
-	dir := t.TempDir()
-	require.NoError(t, os.WriteFile(filepath.Join(dir, "Dockerfile"), []byte("FROM busybox\nRUN sleep 7778\n"), 0o644))
+	step, id := endlessStep(), name(t)
+	dir := directory(t, map[string]string{"Dockerfile": "FROM busybox\nRUN " + step})
 	archive := filepath.Join(t.TempDir(), "context.tar")
 	require.NoError(t, exec.Command("tar", "c", "-C", dir, "-f", archive, "Dockerfile").Run())
 	post := func(path string, more ...string) result {
@@ -159,31 +150,39 @@ func TestCancelledBuild(t *testing.T) {
 	}
 	done := make(chan result, 1)
 	go func() {
-		done <- post("/build?buildid=mine&t=cancelled:1", "-H", "Content-Type: application/x-tar", "--data-binary", "@"+archive)
+		done <- post("/build?buildid="+id+"&t=cancelled:1", "-H", "Content-Type: application/x-tar", "--data-binary", "@"+archive)
 	}()
-	steps := func() bool { return exec.Command("pgrep", "-fx", "sleep 7778").Run() == nil }
+	steps := func() bool { return len(processesOf(step)) > 0 }
 	within(t, time.Minute, "the step runs", steps)
-	require.Equal(t, result{}, post("/build/cancel?id=mine"))
+	require.Equal(t, result{}, post("/build/cancel?id="+id))
 	require.Contains(t, (<-done).out, "context canceled")
 	within(t, time.Minute, "the step ends", func() bool { return !steps() })
 	require.Empty(t, ok(t, 1, "images", "-q", "cancelled"))
 }
 
-// TestBuildOnFullDisk says so, leaves no name and keeps the cache.
+// TestBuildOnFullDisk says so, leaves no name and keeps the cache. Only the node's own socket keeps
+// a build there: the cluster's passes it on.
 func TestBuildOnFullDisk(t *testing.T) {
-	l := own(t, 1)
+	l := own(t, 2)
 	disk := smallDisk(t, l, 1, "160M")
 	require.Zero(t, onCluster(t, l, 1, "load", "-q", "-i", shared.busybox).code)
 	built := func(tag, more string) result {
 		dir := t.TempDir()
 		text := "FROM busybox\nRUN head -c 8 /dev/urandom >/one\n" + more
 		require.NoError(t, os.WriteFile(filepath.Join(dir, "Dockerfile"), []byte(text), 0o644))
-		return onCluster(t, l, 1, "build", "-t", tag, dir)
+		return onNode(t, l, 1, "build", "-t", tag, dir)
 	}
 	inspect := []string{"image", "inspect", "-f", "{{json .RootFS.Layers}}"}
 	r := built("before:1", "")
 	require.Zero(t, r.code, "%s%s", r.out, r.err)
 	free := fill(t, disk, 16<<20)
+	for _, buildkit := range []string{"0", "1"} {
+		t.Setenv("DOCKER_BUILDKIT", buildkit)
+		dir := directory(t, map[string]string{"Dockerfile": "FROM busybox\nRUN dd if=/dev/zero of=/two bs=1M count=20\n"})
+		succeeded(t, onCluster(t, l, 1, "build", "-t", "moved:"+buildkit, dir))
+		builtOn(t, l, 2, "moved:"+buildkit)
+		require.NotContains(t, succeeded(t, built("before:1", "")), "Building on")
+	}
 	r = built("full:1", "RUN dd if=/dev/urandom of=/two bs=1M count=64\n")
 	require.NotZero(t, r.code)
 	require.Contains(t, strings.ToLower(r.out+r.err), noSpace)

@@ -31,6 +31,7 @@ tests() {
 	want dnsutils dig
 	want iproute2 ip
 	want git git
+	want openssh-client ssh-add
 	want bup bup
 	want python3 python3
 	want python3-docker /usr/lib/python3/dist-packages/docker

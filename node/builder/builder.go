@@ -39,6 +39,8 @@ import (
 type Config struct {
 	Root   string // directory of programs and the build cache
 	RunDir string // directory of the sockets
+	// Insecure are the registries, host or host:port, that need no valid certificate; may be empty.
+	Insecure []string
 	// DNS are the name servers that build steps ask.
 	DNS func() []netip.Addr
 	// Before is called before the process starts: nobody builds anything.
@@ -64,7 +66,8 @@ const stopWithin = 10 * time.Second
 func New(cfg Config) *Builder {
 	b := &Builder{cfg: cfg}
 	b.proxy = &httputil.ReverseProxy{
-		FlushInterval: -1,
+		FlushInterval:  -1,
+		ModifyResponse: b.explainEnd,
 		Transport: &http.Transport{
 			DialContext:        func(ctx context.Context, _, _ string) (net.Conn, error) { return b.dial(ctx) },
 			DisableKeepAlives:  true, // an open connection keeps the process from ending
@@ -196,7 +199,8 @@ func (b *Builder) start() (ended <-chan error, err error) {
 		dns = append(dns, a.String())
 	}
 	cmd := exec.Command(filepath.Join(programs, "shoal-builder"), "-root", b.cache(), "-socket", b.socket(),
-		"-engine", b.EngineSocket(), "-runc", filepath.Join(programs, "shoal-runc"), "-dns", strings.Join(dns, ","))
+		"-engine", b.EngineSocket(), "-runc", filepath.Join(programs, "shoal-runc"), "-dns", strings.Join(dns, ","),
+		"-insecure", strings.Join(b.cfg.Insecure, ","))
 	cmd.Stdout, cmd.Stderr, cmd.Dir = log, log, "/"
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {

@@ -22,7 +22,7 @@ const expireAfter = 14 * 24 * time.Hour
 func (b *Builder) keys() string { return filepath.Join(b.cache(), "keys.json") }
 
 // Peers serves builders of other hosts: what this host has built, they needn't build again. Nothing
-// is started for them if it has built nothing.
+// is started for them if it has built nothing, unless they pass a build on.
 func (b *Builder) Peers() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /builds/keys", func(w http.ResponseWriter, r *http.Request) {
@@ -41,6 +41,8 @@ func (b *Builder) Peers() http.Handler {
 		w.Header().Set("Etag", fmt.Sprintf(`"%x-%x"`, info.ModTime().UnixNano(), info.Size()))
 		http.ServeContent(w, r, "", time.Time{}, f)
 	})
+	mux.Handle("POST /builds/grpc", b.proxy)
+	mux.Handle("POST /builds/session", b.proxy)
 	mux.HandleFunc("POST /builds/", func(w http.ResponseWriter, r *http.Request) {
 		if b.used() {
 			b.proxy.ServeHTTP(w, r)

@@ -34,7 +34,9 @@ type callerKey struct{}
 
 // peerHandler serves this node's engine to other nodes.
 func (a *Agent) peerHandler() http.Handler {
-	h, builds := a.callHandler(guarded{a.node, a}), a.builder.Peers()
+	h, builds := a.callHandler(guarded{a.node, a}), http.NewServeMux()
+	builds.Handle("/builds/", a.builder.Peers())
+	builds.Handle("/builds/placement/", a.placer.Peers())
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(r.URL.Path, "/builds/") {
 			builds.ServeHTTP(w, r)

@@ -28,6 +28,7 @@ import (
 	"github.com/shoal-engine/shoal/cmd/shoal/config"
 	"github.com/shoal-engine/shoal/node"
 	"github.com/shoal-engine/shoal/node/builder"
+	"github.com/shoal-engine/shoal/node/builder/placement"
 	"github.com/shoal-engine/shoal/node/image"
 	"github.com/shoal-engine/shoal/node/image/registry"
 	"github.com/shoal-engine/shoal/node/network"
@@ -52,6 +53,7 @@ type Agent struct {
 	images   *image.Store
 	network  *network.Host
 	builder  *builder.Builder
+	placer   *placement.Placer
 	node     *node.Node
 	given    []*os.File // sockets that systemd opened
 	sockets  *supervisor.Sockets

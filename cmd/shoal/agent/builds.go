@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 	"crypto/rand"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -26,15 +27,39 @@ import (
 	"github.com/shoal-engine/shoal/api"
 	"github.com/shoal-engine/shoal/api/server"
 	"github.com/shoal-engine/shoal/node/builder"
+	"github.com/shoal-engine/shoal/node/builder/placement"
+	"github.com/shoal-engine/shoal/node/image/content"
 	"github.com/shoal-engine/shoal/node/image/distribution"
+	"github.com/shoal-engine/shoal/node/image/inventory"
 	"github.com/shoal-engine/shoal/node/network"
 )
 
 func (a *Agent) buildBuilder() {
 	a.builder = builder.New(builder.Config{
-		Root: filepath.Join(a.cfg.Data, "builder"), RunDir: a.cfg.Run, Logger: a.log,
+		Root: filepath.Join(a.cfg.Data, "builder"), RunDir: a.cfg.Run, Logger: a.log, Insecure: a.cfg.Registry.Insecure,
 		DNS:    func() []netip.Addr { return []netip.Addr{a.network.Info().Gateway} },
 		Before: func() error { return a.network.DisconnectAll(context.Background(), stepPrefix) },
+	})
+	peers := a.peerEngines()
+	a.placer = placement.New(placement.Config{
+		Self: a.id,
+		Members: func() (up []placement.Node) {
+			for _, n := range a.front.View().Nodes() {
+				if !n.Down {
+					up = append(up, placement.Node{ID: n.ID, Name: n.Name})
+				}
+			}
+			return up
+		},
+		Candidates: func(rules []string) ([]string, error) { return a.cluster.BuildNodes(rules) },
+		HasRoom:    func() bool { return placement.HasRoom(a.cfg.Data) },
+		Send: func(node string, r *http.Request) (*http.Response, error) {
+			p, err := peers(r.Context(), node)
+			if err != nil {
+				return nil, err
+			}
+			return p.(peer).transport.RoundTrip(r)
+		},
 	})
 }
 
@@ -45,6 +70,8 @@ func (a *Agent) serveBuilder(ctx context.Context) error {
 	registry := distribution.New(distribution.Config{Blobs: blobs, Names: builtNames{&imageNames{a}}, Logger: a.log})
 	mux := http.NewServeMux()
 	mux.Handle("/v2/", registry)
+	mux.Handle("POST /place", a.placer)
+	mux.HandleFunc("POST /sync", a.serveSync)
 	mux.HandleFunc("GET /nodes", a.serveOthers)
 	mux.HandleFunc("GET /nodes/{node}/blobs/{digest}", a.serveBuilt(blobs))
 	mux.HandleFunc("/nodes/{node}/", a.askBuilder())
@@ -85,6 +112,15 @@ func (a *Agent) expireBuilds(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+	}
+}
+
+// serveSync answers once this node's catalog is up to date.
+func (a *Agent) serveSync(w http.ResponseWriter, r *http.Request) {
+	ctx, cancel := context.WithTimeout(r.Context(), behindTime)
+	defer cancel()
+	if err := a.cluster.Store().Sync(ctx); err != nil {
+		http.Error(w, err.Error(), api.Status(err))
 	}
 }
 
@@ -152,15 +188,55 @@ const unnamedBuild = "shoal.build/unnamed"
 
 // Put implements distribution.Names.
 func (n builtNames) Put(ctx context.Context, name reference.NamedTagged, target digest.Digest, parts []digest.Digest) (string, error) {
-	if name.Name() != unnamedBuild {
-		return n.imageNames.Put(ctx, name, target, parts)
-	}
-	if !n.a.images.IsImage(ctx, target) {
-		return "", nil // an attestation, which belongs to one
-	}
-	by, err := reference.WithDigest(reference.TrimNamed(name), target)
+	name, err := finalName(name)
 	if err != nil {
 		return "", err
 	}
-	return "", n.adopt(ctx, by.String(), target)
+	p, foreign := n.foreign(ctx, target)
+	if name.Name() == unnamedBuild {
+		if !foreign && !n.a.images.IsImage(ctx, target) {
+			return "", nil // an attestation, which belongs to one
+		}
+		return "", n.adopt(ctx, unnamedBuild+"@"+target.String(), target, p)
+	}
+	if !foreign {
+		return n.imageNames.Put(ctx, name, target, parts)
+	}
+	if err := n.adopt(ctx, reference.FamiliarString(name), target, p); err != nil {
+		return "", err
+	}
+	return "", n.a.images.Keep(ctx, inventory.Kept{Name: name.String(), Target: target, Blobs: parts, Shared: n.a.cluster.Member()})
+}
+
+// foreign is the first platform of an index that has only Linux images for other architectures.
+func (n builtNames) foreign(ctx context.Context, target digest.Digest) (api.Platform, bool) {
+	raw, err := n.a.images.Content().Read(target, content.MaxManifest)
+	var index ocispec.Index
+	if err != nil || json.Unmarshal(raw, &index) != nil || n.a.images.IsImage(ctx, target) {
+		return api.Platform{}, false
+	}
+	for _, m := range index.Manifests {
+		if p := m.Platform; p != nil && p.OS == "linux" {
+			return api.Platform{OS: p.OS, Architecture: p.Architecture, Variant: p.Variant}, true
+		}
+	}
+	return api.Platform{}, false
+}
+
+// finalName decodes a name whose registry has a port: the builder can't put that in a path.
+func finalName(name reference.NamedTagged) (reference.NamedTagged, error) {
+	rest, encoded := strings.CutPrefix(name.Name(), "shoal.build/at/")
+	if !encoded {
+		return name, nil
+	}
+	digits, path, _ := strings.Cut(rest, "/")
+	host, err := hex.DecodeString(digits)
+	if err != nil {
+		return nil, err
+	}
+	repository, err := reference.WithName(string(host) + "/" + path)
+	if err != nil {
+		return nil, err
+	}
+	return reference.WithTag(repository, name.Tag())
 }

@@ -53,7 +53,7 @@ func (a *Agent) buildCluster() (err error) {
 	a.cluster = cluster.New(cluster.Config{
 		Dir: a.cfg.Data, Self: a.self(), Subnet: pool, Remote: a.remoteAddress(), Logger: a.log,
 		Wire: a.control, Bulk: bulkWire{a.bulk, a.limits}, Members: a.gossip,
-		Local: peer{a.node, a.callHandler(a.node)}, Peer: a.peerEngines(), Volumes: volumes{a.node}, Containers: containers{a.node}, PackFiles: hostfiles.Pack,
+		Local: peer{a.node, a.callHandler(a.node), nil}, Peer: a.peerEngines(), Volumes: volumes{a.node}, Containers: containers{a.node}, PackFiles: hostfiles.Pack,
 		HostUp: hostUp, TakenPorts: a.takenPorts, Routed: a.network.Routed, Tell: a.node.Tell, OnChange: a.changed,
 	})
 	a.front = newFront(a.clusterHandler(), a.cluster.Reader())
@@ -189,6 +189,7 @@ const peerSilence = 1200 * time.Millisecond
 type peer struct {
 	api.Engine
 	http.Handler
+	transport http.RoundTripper // nil for this node
 }
 
 // peerEngines gives the engines of other nodes; each keeps its connections.
@@ -205,7 +206,7 @@ func (a *Agent) peerEngines() func(context.Context, string) (cluster.Peer, error
 			Dial:      func(ctx context.Context) (net.Conn, error) { return a.control.Dial(ctx, id, apiProtocol) },
 			UserAgent: "shoal/" + a.version, Silence: peerSilence,
 		})
-		peers[id] = peer{c, server.Proxy(c.Transport())}
+		peers[id] = peer{c, server.Proxy(c.Transport()), c.Transport()}
 		return peers[id], nil
 	}
 }

@@ -206,7 +206,7 @@ func (n *imageNames) Put(ctx context.Context, name reference.NamedTagged, target
 	familiar := reference.FamiliarString(name)
 	kept := inventory.Kept{Name: name.String(), Target: target, Blobs: parts, Shared: n.a.cluster.Member()}
 	if n.a.images.IsImage(ctx, target) {
-		err := n.adopt(ctx, familiar, target)
+		err := n.adopt(ctx, familiar, target, api.Platform{})
 		if err == nil {
 			return "", n.a.images.Keep(ctx, kept) // what the image itself doesn't need
 		}
@@ -228,8 +228,8 @@ func (n *imageNames) Put(ctx context.Context, name reference.NamedTagged, target
 
 // adopt makes what is here an image as by a pull: the engine makes the cluster know it,
 // and waits until it does.
-func (n *imageNames) adopt(ctx context.Context, familiar string, target digest.Digest) error {
-	s, err := n.a.cluster.Engine().PullImage(ctx, api.PullOptions{Ref: familiar, Digest: target.String()})
+func (n *imageNames) adopt(ctx context.Context, familiar string, target digest.Digest, p api.Platform) error {
+	s, err := n.a.cluster.Engine().PullImage(ctx, api.PullOptions{Ref: familiar, Digest: target.String(), Platform: p})
 	if err != nil {
 		return err
 	}

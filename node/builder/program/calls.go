@@ -5,11 +5,13 @@ import (
 	"log"
 
 	controlapi "github.com/moby/buildkit/api/services/control"
+	"github.com/moby/buildkit/client/buildid"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 )
 
 // call makes of BuildKit's calls ones that concern all hosts of the cluster.
-func (b *builder) call(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+func (b *builder) call(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	switch r := req.(type) {
 	case *controlapi.SolveRequest:
 		return b.solve(ctx, r, next)
@@ -21,10 +23,17 @@ func (b *builder) call(ctx context.Context, req any, _ *grpc.UnaryServerInfo, ne
 		}
 		return res, err
 	}
+	to, err := b.routes.find(ctx, buildid.FromIncomingContext(ctx))
+	if err != nil {
+		return nil, err
+	}
+	if to != nil {
+		return b.relay(ctx, to, info.FullMethod, req)
+	}
 	return next(ctx, req)
 }
 
-// solve builds with what all hosts have built, and tells them of it.
+// solve relays a build to its node, or runs it with what all hosts have built and tells them of it.
 func (b *builder) solve(ctx context.Context, r *controlapi.SolveRequest, next grpc.UnaryHandler) (any, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -36,8 +45,20 @@ func (b *builder) solve(ctx context.Context, r *controlapi.SolveRequest, next gr
 		defer b.mu.Unlock()
 		delete(b.running, r.Ref)
 	}()
+	route, end := b.routes.begin(r.Ref)
+	defer end()
+	if route.to, route.err = b.place(ctx, r); route.to == nil && route.err == nil {
+		b.cluster.ask(ctx) // before other calls go on: BuildKit lets them wait for three seconds only
+	}
+	close(route.decided)
+	if route.err != nil {
+		return nil, route.err
+	}
+	if route.to != nil {
+		defer b.catchUp(ctx) // the client may run the image at once
+		return b.relay(ctx, route.to, controlapi.Control_Solve_FullMethodName, r)
+	}
 	defer b.builds.begin(r)()
-	b.cluster.ask(ctx)
 	defer b.tellKeys()
 	return next(ctx, r)
 }
@@ -52,9 +73,27 @@ func (b *builder) tellKeys() {
 
 // stream is call for calls that answer bit by bit.
 func (b *builder) stream(srv any, s grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-	if info.FullMethod != controlapi.Control_Prune_FullMethodName {
-		return next(srv, s)
+	switch info.FullMethod {
+	case controlapi.Control_Prune_FullMethodName:
+		return b.pruneAll(srv, s, next)
+	case controlapi.Control_Status_FullMethodName:
+		return b.progress(srv, s, next)
+	case controlapi.Control_Session_FullMethodName:
+		md, _ := metadata.FromIncomingContext(s.Context())
+		defer b.noteSession(md)()
 	}
+	to, err := b.routes.find(s.Context(), buildid.FromIncomingContext(s.Context()))
+	if err != nil {
+		return err
+	}
+	if to != nil {
+		return to.explain(relayStream(s, to.conn))
+	}
+	return next(srv, s)
+}
+
+// pruneAll prunes here, then on the other hosts.
+func (b *builder) pruneAll(srv any, s grpc.ServerStream, next grpc.StreamHandler) error {
 	asked := &asked{ServerStream: s}
 	err := next(srv, asked)
 	b.tellKeys()

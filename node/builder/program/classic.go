@@ -23,6 +23,7 @@ import (
 	"github.com/moby/buildkit/identity"
 	"github.com/tonistiigi/fsutil"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -41,15 +42,19 @@ func (b *builder) serveBuild(w http.ResponseWriter, r *http.Request) {
 	out.to.SetEscapeHTML(false)
 	w.Header().Set("Content-Type", "application/json")
 	quiet := truth(q.Get("q"))
+	ctx := r.Context()
+	if alone(withAlone(r)) {
+		ctx = metadata.AppendToOutgoingContext(ctx, aloneHeader, "1")
+	}
 	var id string
 	if q.Get("version") == "2" {
-		id, err = b.buildOfSession(r.Context(), q, attrs, out)
+		id, err = b.buildOfSession(ctx, q, attrs, out)
 	} else {
 		var progress io.Writer = out
 		if quiet {
 			progress = io.Discard
 		}
-		id, err = b.buildOfFiles(r.Context(), q, r.Body, attrs, progress)
+		id, err = b.buildOfFiles(ctx, q, r.Body, attrs, progress)
 	}
 	if err != nil {
 		d := detail(err)
@@ -128,6 +133,15 @@ func frontendAttrs(q url.Values) (map[string]string, error) {
 			if v != nil {
 				attrs[kind.prefix+k] = *v
 			}
+		}
+	}
+	if text := q.Get("cachefrom"); text != "" {
+		var images []string
+		if err := json.Unmarshal([]byte(text), &images); err != nil {
+			return nil, fmt.Errorf("invalid cachefrom: %w", err)
+		}
+		if len(images) > 0 {
+			attrs["cache-from"] = strings.Join(images, ",")
 		}
 	}
 	for _, host := range q["extrahosts"] {

@@ -5,8 +5,11 @@ import (
 	"errors"
 	"net"
 	"net/http"
+	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 
 	"github.com/containerd/containerd/v2/core/remotes/docker"
@@ -35,6 +38,8 @@ import (
 	"github.com/moby/buildkit/util/db/boltutil"
 	"github.com/moby/buildkit/util/grpcerrors"
 	"github.com/moby/buildkit/util/network/netproviders"
+	"github.com/moby/buildkit/util/resolver"
+	resolverconfig "github.com/moby/buildkit/util/resolver/config"
 	"github.com/moby/buildkit/worker"
 	"github.com/moby/buildkit/worker/base"
 	"github.com/moby/buildkit/worker/runc"
@@ -66,6 +71,11 @@ type builder struct {
 	mu      sync.Mutex
 	running map[string]context.CancelFunc // builds by their reference
 	builds  builds
+
+	engineSocket string
+	insecure     []string // registries
+	routes       routes
+	clients      sync.Map // *clientSession by ID
 }
 
 func newBuilder(ctx context.Context, o options) (*builder, error) {
@@ -73,6 +83,8 @@ func newBuilder(ctx context.Context, o options) (*builder, error) {
 		return nil, err
 	}
 	b := &builder{engine: engineClient(o.engine), root: o.root, scratch: filepath.Join(o.root, "contexts"), running: map[string]context.CancelFunc{}, builds: builds{names: map[string]underWay{}}}
+	b.engineSocket, b.routes.byRef = o.engine, map[string]*route{}
+	b.insecure = strings.Split(strings.ToLower(o.insecure), ",")
 	// What a builder before left that was killed.
 	err := errors.Join(steps.End(steps.Cgroup(o.root)), os.RemoveAll(b.scratch), os.Mkdir(b.scratch, 0o700))
 	if err != nil {
@@ -182,6 +194,10 @@ func (b *builder) registries(host string) ([]docker.RegistryHost, error) {
 		return []docker.RegistryHost{own}, nil
 	}
 	own.Capabilities = docker.HostCapabilityPull | docker.HostCapabilityResolve
+	if name := strings.ToLower(host); slices.Contains(b.insecure, name) || slices.Contains(b.insecure, (&url.URL{Host: name}).Hostname()) {
+		others, err := resolver.NewRegistryConfig(map[string]resolverconfig.RegistryConfig{host: {Insecure: new(true), PlainHTTP: new(true)}})(host)
+		return append([]docker.RegistryHost{own}, others...), err
+	}
 	others, err := docker.ConfigureDefaultRegistries(docker.WithPlainHTTP(docker.MatchLocalhost), docker.WithClient(&http.Client{Transport: outside{http.DefaultTransport}}))(host)
 	return append([]docker.RegistryHost{own}, others...), err
 }

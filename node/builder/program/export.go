@@ -3,7 +3,9 @@ package main
 import (
 	"context"
 	"crypto/rand"
+	"encoding/hex"
 	"maps"
+	"slices"
 	"strings"
 
 	"github.com/distribution/reference"
@@ -21,6 +23,7 @@ func (e toEngine) Resolve(ctx context.Context, id int, attrs map[string]string) 
 		attrs = map[string]string{}
 	}
 	var names []string
+	push := truth(attrs["push"])
 	for _, name := range strings.Split(attrs["name"], ",") {
 		if name == "" {
 			continue
@@ -29,13 +32,16 @@ func (e toEngine) Resolve(ctx context.Context, id int, attrs map[string]string) 
 		if err != nil {
 			return nil, err
 		}
-		names = append(names, registryHost+"/"+reference.TagNameOnly(n).String())
+		if push { // first, so that a failed push leaves no name in the cluster
+			names = slices.Insert(names, 0, name)
+		}
+		names = append(names, registryHost+"/"+asPath(reference.TagNameOnly(n)))
 	}
 	if len(names) == 0 { // it is known by its digest only
 		names = []string{registryHost + "/" + unnamed + ":" + strings.ToLower(rand.Text())}
 	}
 	attrs["name"], attrs["push"], attrs["store"], attrs["unpack"] = strings.Join(names, ","), "true", "false", "false"
-	if attrs["compression"] == "" {
+	if attrs["compression"] == "" && !push {
 		attrs["compression"] = "uncompressed"
 	}
 	return e.Exporter.Resolve(ctx, id, attrs)
@@ -43,3 +49,12 @@ func (e toEngine) Resolve(ctx context.Context, id int, attrs map[string]string) 
 
 // unnamed is the repository of images that have no name. The agent forgets the tag.
 const unnamed = "shoal.build/unnamed"
+
+// asPath makes a name part of a path, which can't have a registry's port. The agent undoes it.
+func asPath(n reference.Named) string {
+	host, rest, _ := strings.Cut(n.String(), "/")
+	if !strings.Contains(host, ":") {
+		return n.String()
+	}
+	return "shoal.build/at/" + hex.EncodeToString([]byte(host)) + "/" + rest
+}

@@ -31,6 +31,7 @@ func main() {
 	flag.StringVar(&o.engine, "engine", "", "the agent's socket")
 	flag.StringVar(&o.runc, "runc", "", "what runs build steps")
 	flag.StringVar(&dns, "dns", "", "name servers of build steps, with commas")
+	flag.StringVar(&o.insecure, "insecure", "", "registries that need no valid certificate, with commas")
 	flag.Parse()
 	if dns != "" {
 		o.dns = strings.Split(dns, ",")
@@ -44,8 +45,8 @@ func main() {
 }
 
 type options struct {
-	root, socket, engine, runc string
-	dns                        []string
+	root, socket, engine, runc, insecure string
+	dns                                  []string
 }
 
 func run(ctx context.Context, o options) error {
@@ -58,6 +59,7 @@ func run(ctx context.Context, o options) error {
 	}
 	syscall.Umask(0o077)
 	l, err := net.Listen("unix", o.socket)
+	syscall.Umask(0) // BuildKit gives the files of images their exact modes
 	if err != nil {
 		return err
 	}

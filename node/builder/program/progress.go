@@ -5,6 +5,7 @@ import (
 	"io"
 	"regexp"
 	"strconv"
+	"strings"
 
 	"github.com/moby/buildkit/client"
 	"github.com/opencontainers/go-digest"
@@ -18,6 +19,9 @@ func tell(to io.Writer, status <-chan *client.SolveStatus) {
 	begun, cached := map[digest.Digest]bool{}, map[digest.Digest]bool{}
 	for now := range status {
 		for _, v := range now.Vertexes {
+			if strings.HasPrefix(v.Name, buildingOn) {
+				fmt.Fprintln(to, v.Name)
+			}
 			m := step.FindStringSubmatch(v.Name)
 			if m == nil || v.Started == nil {
 				continue

@@ -9,11 +9,7 @@ import (
 // handler serves what docker's builders ask for.
 func (b *builder) handler() http.Handler {
 	mux := http.NewServeMux()
-	mux.HandleFunc("POST /session", func(w http.ResponseWriter, r *http.Request) {
-		if err := b.sessions.HandleHTTPRequest(r.Context(), w, r); err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest) // without effect where the session had begun
-		}
-	})
+	mux.HandleFunc("POST /session", b.serveSession)
 	mux.HandleFunc("POST /grpc", b.serveControl)
 	mux.HandleFunc("POST /build", b.serveBuild)
 	mux.HandleFunc("POST /build/cancel", b.serveCancel)
@@ -23,7 +19,16 @@ func (b *builder) handler() http.Handler {
 	mux.HandleFunc("POST /builds/results", b.serveResult)
 	mux.HandleFunc("POST /builds/usage", b.tellUsage)
 	mux.HandleFunc("POST /builds/prune", b.tellPruned)
+	mux.HandleFunc("POST /builds/grpc", b.serveControl)
+	mux.HandleFunc("POST /builds/session", b.serveSession)
 	return mux
+}
+
+func (b *builder) serveSession(w http.ResponseWriter, r *http.Request) {
+	defer b.noteSession(r.Header)()
+	if err := b.sessions.HandleHTTPRequest(r.Context(), w, r); err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest) // without effect where the session had begun
+	}
 }
 
 // serveControl gives the client BuildKit's own protocol.

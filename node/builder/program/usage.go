@@ -18,6 +18,7 @@ import (
 	controlapi "github.com/moby/buildkit/api/services/control"
 	"github.com/moby/moby/api/types/build"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shoal-engine/shoal/api"
@@ -36,7 +37,7 @@ func withAlone(r *http.Request) context.Context {
 
 func alone(ctx context.Context) bool {
 	only, _ := ctx.Value(aloneKey{}).(bool)
-	return only
+	return only || len(metadata.ValueFromIncomingContext(ctx, aloneHeader)) > 0
 }
 
 // records asks all other hosts for their part of a cache's usage, or of what is pruned.
