@@ -26,7 +26,17 @@ func directory(t *testing.T, files map[string]string) string {
 // build runs docker build on a node, with files of the context by name.
 func build(t *testing.T, n int, files map[string]string, options ...string) result {
 	t.Helper()
+	unpackBuilder(t, n)
 	return onCluster(t, shared.lab, n, append([]string{"build", directory(t, files)}, options...)...)
+}
+
+// unpackBuilder has a node start its first builder. With the race detector on a busy machine, that
+// can take longer than buildx waits.
+func unpackBuilder(t *testing.T, n int) {
+	t.Helper()
+	if _, err := os.Stat(filepath.Join(shared.lab.Data(n), "builder/log")); err != nil {
+		succeeded(t, runCommand(t, exec.Command("curl", "-fsS", "-m", "120", "-X", "POST", "--unix-socket", shared.lab.Socket(n), "http://x/build/cancel?id=none")))
+	}
 }
 
 // succeeded returns all the output of a command that must not have failed.

@@ -45,12 +45,13 @@ func TestBuildConstraints(t *testing.T) {
 
 // TestSameBuildsAtOnce do the work once, on whichever hosts they are asked for.
 func TestSameBuildsAtOnce(t *testing.T) {
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	step, image := endlessStep(), name(t)
 	dir := directory(t, map[string]string{"Dockerfile": "FROM busybox\nRUN " + step + "; head -c 8 /dev/urandom >/one\n"})
 	var ends []func()
 	for i, n := range []int{1, 1, 2} {
+		unpackBuilder(t, n)
 		tag := fmt.Sprint(image, ":", i)
 		cmd := shared.command(ctx, n, "build", "--progress", "plain", "-t", tag, dir)
 		progress, err := cmd.StderrPipe()
@@ -77,6 +78,7 @@ func TestSameBuildsAtOnce(t *testing.T) {
 // TestComposeBuildsOnThreeHosts builds each service on one host and runs it on another. Two share
 // their context, and one is based on a service with another context.
 func TestComposeBuildsOnThreeHosts(t *testing.T) {
+	unpackBuilder(t, 1)
 	project := name(t)
 	other := directory(t, map[string]string{"word": "other", "Dockerfile": "FROM base\nCOPY word /more\nRUN cat /more >>/word\n"})
 	dir := directory(t, map[string]string{

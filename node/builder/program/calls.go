@@ -6,6 +6,8 @@ import (
 
 	controlapi "github.com/moby/buildkit/api/services/control"
 	"github.com/moby/buildkit/client/buildid"
+	gatewayapi "github.com/moby/buildkit/frontend/gateway/pb"
+	"github.com/moby/buildkit/solver/pb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )
@@ -15,6 +17,8 @@ func (b *builder) call(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	switch r := req.(type) {
 	case *controlapi.SolveRequest:
 		return b.solve(ctx, r, next)
+	case *gatewayapi.PingRequest: // clients wait 15 s for it, and another node's builder may take longer to start
+		return &gatewayapi.PongResponse{FrontendAPICaps: gatewayapi.Caps.All(), LLBCaps: pb.Caps.All()}, nil
 	case *controlapi.DiskUsageRequest:
 		res, err := next(ctx, r)
 		if err == nil && !alone(ctx) {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	controlapi "github.com/moby/buildkit/api/services/control"
+	gatewayapi "github.com/moby/buildkit/frontend/gateway/pb"
 	"github.com/stretchr/testify/require"
 )
 
@@ -51,4 +52,10 @@ func TestBuildsThatLookAlike(t *testing.T) {
 	require.NotEqual(t, key("web", "", ""), key("db", "", ""))
 	require.NotEqual(t, key("web", "", ""), key("web", "build-arg:constraint:node", "=a"))
 	require.Empty(t, key("", "", ""))
+}
+
+func TestPingNeedsNoRoute(t *testing.T) {
+	pong, err := (&builder{}).call(t.Context(), &gatewayapi.PingRequest{}, nil, nil)
+	require.NoError(t, err)
+	require.NotEmpty(t, pong.(*gatewayapi.PongResponse).LLBCaps)
 }

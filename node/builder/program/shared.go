@@ -51,7 +51,7 @@ type other struct {
 
 const (
 	// askWithin bounds how long a build waits to hear what other hosts have.
-	askWithin = 2 * time.Second
+	askWithin = 5 * time.Second
 	// maxKeys bounds what one of them may say, in bytes.
 	maxKeys = 256 << 20
 )
