@@ -56,7 +56,7 @@ func main() {
 func run() error {
 	root := flag.String("root", ".", "the repository")
 	runs := flag.Int("runs", 21, "pairs of runs; medians are printed")
-	only := flag.String("only", "", "parts to run, separated by commas: start,calls,compose,networks,load,fanout,delta,pull,dns,tls,coldrun,ping")
+	only := flag.String("only", "", "parts to run, separated by commas: start,calls,compose,build,networks,load,fanout,delta,pull,dns,tls,coldrun,ping")
 	cold := flag.Int("cold", 7, "fanout: nodes that start the image at once")
 	rate := flag.String("rate", "200mbit", "fanout: the speed of each node's link, both ways")
 	holders := flag.Int("holders", 1, "ping: nodes that send the image")
@@ -158,9 +158,8 @@ type part struct {
 
 func (b *bench) all() []part {
 	return []part{
-		{"start", b.start}, {"calls", b.calls},
-		{"compose", b.compose}, {"networks", b.networks}, {"load", b.load}, {"fanout", b.fanout}, {"delta", b.delta}, {"pull", b.pull}, {"dns", b.dns},
-		{"tls", b.tls}, {"coldrun", b.coldRun}, {"ping", b.ping},
+		{"start", b.start}, {"compose", b.compose}, {"networks", b.networks}, {"load", b.load}, {"fanout", b.fanout}, {"delta", b.delta}, {"pull", b.pull}, {"dns", b.dns},
+		{"calls", b.calls}, {"build", b.build}, {"tls", b.tls}, {"coldrun", b.coldRun}, {"ping", b.ping},
 	}
 }
 
