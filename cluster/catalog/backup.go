@@ -145,7 +145,11 @@ func ReadBackup(r io.Reader) (netip.Prefix, []Command, error) {
 		all = append(all, p)
 	}
 	for _, n := range networks.all(t) {
-		all = append(all, RestoreNetwork{*n})
+		if six, dual := networks6.get(t, n.ID); dual || n.OnParent() {
+			all = append(all, RestoreExtendedNetwork{RestoreNetwork{*n}, six})
+		} else {
+			all = append(all, RestoreNetwork{*n})
+		}
 	}
 	for _, v := range volumes.all(t) {
 		if v.NodeID == "" { // no node will tell of it

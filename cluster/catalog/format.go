@@ -17,6 +17,7 @@ func tables() []declaration {
 		settingsTable(), nodeTable(), containerTable(), portTable(), imageTable(), refTable(),
 		seqTable(), goneTable(), privateTable(), volumeTable(), awaitedTable(), gossipTable(), replicaTable(),
 		networkTable(), attachmentTable(), authorityTable(), certificateTable(), movesTable(),
+		network6Table(), attachments6.with(),
 	}
 }
 

@@ -97,11 +97,13 @@ func moveClaims(t tx, c *Container, node string) error {
 			return err
 		}
 	}
-	for _, a := range attachments.by(t.Txn, "container", c.ID) {
-		moved := *a
-		moved.NodeID = node
-		if err := attachments.put(t, &moved); err != nil {
-			return err
+	for _, f := range families() {
+		for _, a := range f.attachments.by(t.Txn, "container", c.ID) {
+			moved := *a
+			moved.NodeID = node
+			if err := f.attachments.put(t, &moved); err != nil {
+				return err
+			}
 		}
 	}
 	return nil

@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"errors"
 	"net/netip"
 	"slices"
 	"strings"
@@ -70,7 +71,7 @@ type JoinNetworks struct {
 	Now bool
 }
 
-// Join asks for a container's part in one network.
+// Join asks for a container's part in one network. Joins makes them.
 type Join struct {
 	NetworkID string
 	Address   netip.Addr // invalid: any
@@ -91,20 +92,24 @@ var networks = table[Network]{
 	order: "name", others: map[string]func(*Network) string{"name": func(n *Network) string { return n.Name }},
 }
 
-var attachments = table[Attachment]{
-	number: 21, name: "attachment",
-	key:  func(a *Attachment) string { return a.NetworkID + a.ContainerID },
-	node: func(a *Attachment) string { return a.NodeID },
-	others: map[string]func(*Attachment) string{
-		"container": func(a *Attachment) string { return a.ContainerID },
-		"network":   func(a *Attachment) string { return a.NetworkID },
-		"address": func(a *Attachment) string {
-			if !a.Address.IsValid() {
-				return ""
-			}
-			return a.NetworkID + a.Address.String()
+var attachments = attachmentsAs(21, "attachment")
+
+func attachmentsAs(number byte, name string) table[Attachment] {
+	return table[Attachment]{
+		number: number, name: name,
+		key:  func(a *Attachment) string { return a.NetworkID + a.ContainerID },
+		node: func(a *Attachment) string { return a.NodeID },
+		others: map[string]func(*Attachment) string{
+			"container": func(a *Attachment) string { return a.ContainerID },
+			"network":   func(a *Attachment) string { return a.NetworkID },
+			"address": func(a *Attachment) string {
+				if !a.Address.IsValid() {
+					return ""
+				}
+				return a.NetworkID + a.Address.String()
+			},
 		},
-	},
+	}
 }
 
 func networkTable() declaration {
@@ -121,13 +126,14 @@ func Networks(v View) []Network { return networks.list(v) }
 // Attachments are all containers' parts in user-defined networks.
 func Attachments(v View) []Attachment { return attachments.list(v) }
 
-// AttachmentsOf are a container's parts in user-defined networks.
+// AttachmentsOf are a container's parts in user-defined networks: two in each that has IPv6.
 func AttachmentsOf(of View, container string) []Attachment {
 	v, ok := under(of)
 	if !ok {
 		return nil
 	}
-	return copies(attachments.by(v.db.Txn(false), "container", container))
+	t := v.db.Txn(false)
+	return copies(append(attachments.by(t, "container", container), attachments6.by(t, "container", container)...))
 }
 
 // Limits of what may be asked for.
@@ -179,21 +185,32 @@ func address(t tx, n *Network, others []*Network, avoid []netip.Prefix) error {
 	}
 	if n.Subnet.IsValid() {
 		if overlaps(taken, n.Subnet) {
-			return api.Errorf(errdefs.ErrPermissionDenied, "invalid pool request: Pool overlaps with other one on this address space")
+			return ErrOverlap
 		}
 	} else if n.Subnet = freeSubnet(append(taken, avoid...)); !n.Subnet.IsValid() {
 		return api.Unavailable("all predefined address pools have been fully subnetted")
 	}
-	if !n.Gateway.IsValid() {
-		from := n.Subnet
-		if n.Range.IsValid() {
-			from = n.Range
-		}
-		if n.Gateway = from.Addr(); n.Gateway == n.Subnet.Addr() {
-			n.Gateway = n.Gateway.Next()
-		}
-	}
+	n.Gateway = gatewayOf(*n)
 	return checkAddresses(*n)
+}
+
+// ErrOverlap refuses a subnet that is in use.
+var ErrOverlap = api.Errorf(errdefs.ErrPermissionDenied, "invalid pool request: Pool overlaps with other one on this address space")
+
+// gatewayOf is the gateway that was asked for, or else the first address for a host.
+func gatewayOf(n Network) netip.Addr {
+	switch {
+	case n.Gateway.IsValid():
+		return n.Gateway
+	case n.Range.IsValid() && n.Range.Addr() != n.Subnet.Addr():
+		return n.Range.Addr()
+	}
+	return n.Subnet.Addr().Next()
+}
+
+// forHosts says whether a host of a subnet may have an address.
+func forHosts(subnet netip.Prefix, a netip.Addr) bool {
+	return subnet.Contains(a) && a != subnet.Addr() && (a.Is6() || a != lastOf(subnet))
 }
 
 func overlaps(all []netip.Prefix, p netip.Prefix) bool {
@@ -208,7 +225,14 @@ func checkAddresses(n Network) error {
 		return api.InvalidArgument("invalid subnet %s: it should be %s, an IPv4 network", s, s.Masked())
 	case s.Bits() < 8 || s.Bits() > 29 || s.Addr().IsLoopback() || s.Addr().IsMulticast() || s.Addr().IsUnspecified():
 		return api.InvalidArgument("invalid subnet %s: its prefix length must lie between 8 and 29", s)
-	case !s.Contains(n.Gateway) || n.Gateway == s.Addr() || n.Gateway == lastOf(s):
+	}
+	return checkWithin(n)
+}
+
+// checkWithin refuses a gateway or a range outside the subnet.
+func checkWithin(n Network) error {
+	switch s := n.Subnet; {
+	case !forHosts(s, n.Gateway):
 		return api.InvalidArgument("invalid gateway %s: it is no address for a host of subnet %s", n.Gateway, s)
 	case n.Range.IsValid() && (!s.Contains(n.Range.Addr()) || n.Range.Bits() < s.Bits() || n.Range != n.Range.Masked()):
 		return api.InvalidArgument("invalid ip-range %s: it is no part of subnet %s", n.Range, s)
@@ -219,6 +243,11 @@ func checkAddresses(n Network) error {
 // pools are where subnets are chosen, and how long their prefixes are.
 func pools() []pool {
 	return []pool{{netip.MustParsePrefix("172.16.0.0/12"), 20}, {netip.MustParsePrefix("192.168.0.0/16"), 24}}
+}
+
+// InPools says whether an automatic subnet could overlap p.
+func InPools(p netip.Prefix) bool {
+	return slices.ContainsFunc(pools(), func(o pool) bool { return o.Overlaps(p) })
 }
 
 type pool struct {
@@ -274,12 +303,12 @@ func removeNetwork(t tx, c RemoveNetwork) (Result, error) {
 		return Result{}, api.Errorf(errdefs.ErrPermissionDenied, "error while removing network: network %s has active endpoints (%s)",
 			n.Name, strings.Join(active, ", "))
 	}
-	for _, a := range in {
-		if err := attachments.drop(t, a); err != nil {
+	for _, f := range families() {
+		if err := errors.Join(f.detach(t, "network", n.ID), f.networks.drop(t, n)); err != nil {
 			return Result{}, err
 		}
 	}
-	return Result{}, networks.drop(t, n)
+	return Result{}, nil
 }
 
 func joinNetworks(t tx, c JoinNetworks) (Result, error) {
@@ -287,27 +316,20 @@ func joinNetworks(t tx, c JoinNetworks) (Result, error) {
 	if !ok {
 		return Result{}, noSuchContainer(c.ContainerID)
 	}
-	wanted, err := joined(t, x, c.Networks)
-	if err != nil {
-		return Result{}, err
-	}
+	var res Result
 	var changes []func() error // none before all is sure
-	for i := range wanted {
-		a := &wanted[i]
-		n, ok := networks.get(t.Txn, a.NetworkID)
-		if !ok {
-			return Result{}, api.NotFound("network %s not found", a.NetworkID)
-		}
-		if a.Address.IsValid() {
-			changes = append(changes, func() error { return attachments.put(t, a) })
-			continue
-		}
-		address, from, err := freeAddress(t, n, a.Fixed)
-		if err != nil && (c.Now || !errdefs.IsConflict(err)) {
+	for _, f := range families() {
+		wanted, err := f.joined(t, x, c.Networks)
+		if err != nil {
 			return Result{}, err
 		}
-		a.Address = address
-		changes = append(changes, func() error { return give(t, n, a, from) })
+		for _, a := range wanted {
+			change, err := f.assign(t, &a, c.Now)
+			if err != nil {
+				return Result{}, err
+			}
+			res.Attachments, changes = append(res.Attachments, a), append(changes, change)
+		}
 	}
 	if c.Now && !Live(x.State) {
 		starting := *x
@@ -319,24 +341,41 @@ func joinNetworks(t tx, c JoinNetworks) (Result, error) {
 			return Result{}, err
 		}
 	}
-	return Result{Attachments: slices.Clone(wanted)}, nil // rows are never changed
+	return res, nil
+}
+
+// assign chooses an address for an attachment that has none. It returns the change that stores it.
+func (f family) assign(t tx, a *Attachment, now bool) (func() error, error) {
+	n, ok := f.networks.get(t.Txn, a.NetworkID)
+	if !ok {
+		return nil, api.NotFound("network %s not found", a.NetworkID)
+	}
+	if a.Address.IsValid() {
+		return func() error { return f.attachments.put(t, a) }, nil
+	}
+	address, from, err := f.freeAddress(t, n, a.Fixed)
+	if err != nil && (now || !errdefs.IsConflict(err)) {
+		return nil, err
+	}
+	a.Address = address
+	return func() error { return f.give(t, n, a, from) }, nil
 }
 
 // joined are a container's parts in the networks that it asks for, or in all that it is in. One
 // that has another address than the one asked for has none.
-func joined(t tx, x *Container, asked []Join) ([]Attachment, error) {
-	in := copies(attachments.by(t.Txn, "container", x.ID))
+func (f family) joined(t tx, x *Container, asked []Join) ([]Attachment, error) {
+	in := copies(f.attachments.by(t.Txn, "container", x.ID))
 	if len(asked) == 0 {
 		return in, nil
 	}
 	var wanted []Attachment
 	count := len(in)
-	for _, j := range asked {
+	for _, j := range f.asked(t, asked) {
 		if slices.ContainsFunc(wanted, func(a Attachment) bool { return a.NetworkID == j.NetworkID }) {
 			continue
 		}
 		a := Attachment{NetworkID: j.NetworkID, ContainerID: x.ID, NodeID: x.NodeID}
-		if has, ok := attachments.get(t.Txn, j.NetworkID+x.ID); ok {
+		if has, ok := f.attachments.get(t.Txn, j.NetworkID+x.ID); ok {
 			a = *has
 		} else {
 			count++
@@ -355,31 +394,31 @@ func joined(t tx, x *Container, asked []Join) ([]Attachment, error) {
 }
 
 // give writes down who has an address now, and that from, if there is one, has it no more.
-func give(t tx, n *Network, a, from *Attachment) error {
+func (f family) give(t tx, n *Network, a, from *Attachment) error {
 	if from != nil {
 		without := *from
 		without.Address = netip.Addr{}
-		if err := attachments.put(t, &without); err != nil {
+		if err := f.attachments.put(t, &without); err != nil {
 			return err
 		}
 	}
 	if a.Address.IsValid() && !a.Fixed.IsValid() {
 		changed := *n
 		changed.Last = a.Address
-		if err := networks.put(t, &changed); err != nil {
+		if err := f.networks.put(t, &changed); err != nil {
 			return err
 		}
 	}
-	return attachments.put(t, a)
+	return f.attachments.put(t, a)
 }
 
 // freeAddress finds an address in a network: the one that is wanted, or any. Nobody has it, or a
 // container that doesn't run, which is then returned. Addresses that were given back rest until
 // all others have had their turn: who still knows the container before meets nobody rather than
 // a stranger.
-func freeAddress(t tx, n *Network, want netip.Addr) (netip.Addr, *Attachment, error) {
+func (f family) freeAddress(t tx, n *Network, want netip.Addr) (netip.Addr, *Attachment, error) {
 	holder := func(a netip.Addr) (*Attachment, bool) {
-		has, ok := attachments.first(t.Txn, "address", n.ID+a.String())
+		has, ok := f.attachments.first(t.Txn, "address", n.ID+a.String())
 		if !ok {
 			return nil, true
 		}
@@ -387,7 +426,7 @@ func freeAddress(t tx, n *Network, want netip.Addr) (netip.Addr, *Attachment, er
 		return has, !ok || !isStarting(t, x) && (ended(x.State) || x.State == StateCreated)
 	}
 	if want.IsValid() {
-		if !n.Subnet.Contains(want) || want == n.Subnet.Addr() || want == lastOf(n.Subnet) {
+		if !forHosts(n.Subnet, want) {
 			return netip.Addr{}, nil, api.InvalidArgument("invalid address %s: It does not belong to any of this network's subnets", want)
 		}
 		from, free := holder(want)
@@ -409,7 +448,7 @@ func freeAddress(t tx, n *Network, want netip.Addr) (netip.Addr, *Attachment, er
 		if !in.Contains(a) {
 			a = in.Addr()
 		}
-		if a != n.Subnet.Addr() && a != lastOf(n.Subnet) && a != n.Gateway {
+		if forHosts(n.Subnet, a) && a != n.Gateway {
 			has, free := holder(a)
 			if has == nil {
 				return a, nil, nil
@@ -425,39 +464,45 @@ func freeAddress(t tx, n *Network, want netip.Addr) (netip.Addr, *Attachment, er
 	if spare != nil {
 		return spare.Address, spare, nil
 	}
-	return netip.Addr{}, nil, api.Conflict("no available IPv4 addresses on this network's address pools: %s (%s)", n.Name, n.ID)
+	return netip.Addr{}, nil, api.Conflict("no available IPv%d addresses on this network's address pools: %s (%s)", f.version, n.Name, n.ID)
 }
 
 // rejoinNetworks notes the addresses of a container that came with its node, as far as nobody has
 // them now.
 func rejoinNetworks(t tx, x *Container) error {
 	for _, e := range x.Summary.Networks {
-		n, ok := networks.get(t.Txn, e.NetworkID)
-		if !ok || !n.Subnet.Contains(e.IPAddress) {
-			continue
-		}
-		if _, taken := attachments.first(t.Txn, "address", n.ID+e.IPAddress.String()); taken || e.IPAddress == n.Gateway {
-			continue
-		}
-		if err := attachments.put(t, &Attachment{NetworkID: n.ID, ContainerID: x.ID, NodeID: x.NodeID, Address: e.IPAddress}); err != nil {
+		if err := errors.Join(ipv4().rejoin(t, x, e.NetworkID, e.IPAddress), ipv6().rejoin(t, x, e.NetworkID, e.GlobalIPv6Address)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func leaveNetwork(t tx, c LeaveNetwork) (Result, error) {
-	a, ok := attachments.get(t.Txn, c.NetworkID+c.ContainerID)
-	if !ok {
-		return Result{}, nil
+func (f family) rejoin(t tx, x *Container, network string, a netip.Addr) error {
+	n, ok := f.networks.get(t.Txn, network)
+	if !ok || !n.Subnet.Contains(a) {
+		return nil
 	}
-	return Result{}, attachments.drop(t, a)
+	if _, taken := f.attachments.first(t.Txn, "address", n.ID+a.String()); taken || a == n.Gateway {
+		return nil
+	}
+	return f.attachments.put(t, &Attachment{NetworkID: n.ID, ContainerID: x.ID, NodeID: x.NodeID, Address: a})
+}
+
+func leaveNetwork(t tx, c LeaveNetwork) (Result, error) {
+	key := c.NetworkID + c.ContainerID
+	return Result{}, errors.Join(ipv4().detach(t, "id", key), ipv6().detach(t, "id", key))
 }
 
 // leaveNetworks ends all that a container has of networks.
 func leaveNetworks(t tx, container string) error {
-	for _, a := range attachments.by(t.Txn, "container", container) {
-		if err := attachments.drop(t, a); err != nil {
+	return errors.Join(ipv4().detach(t, "container", container), ipv6().detach(t, "container", container))
+}
+
+// detach drops the attachments that an index lists under a key.
+func (f family) detach(t tx, index, key string) error {
+	for _, a := range f.attachments.by(t.Txn, index, key) {
+		if err := f.attachments.drop(t, a); err != nil {
 			return err
 		}
 	}

@@ -38,7 +38,8 @@ func founds(t tx, c Command) bool {
 		return false
 	}
 	k := c.Kind()
-	return k == KindSetSettings || k == KindRestore || k == KindRestoreNetwork || k == KindReserveVolume || k == KindPutNode
+	return k == KindSetSettings || k == KindRestore || k == KindRestoreNetwork || k == KindRestoreExtendedNetwork ||
+		k == KindReserveVolume || k == KindPutNode
 }
 
 func isMember(t *memdb.Txn, id string) bool {

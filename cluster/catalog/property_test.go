@@ -23,7 +23,7 @@ func few(prefix string) *rapid.Generator[string] {
 // anyCommand draws commands of all kinds, sensible or not.
 func anyCommand(t *rapid.T) Command {
 	if rapid.IntRange(0, 9).Draw(t, "moves") == 0 {
-		return anyOf(t, KindMoveContainer)
+		return anyOf(t, rapid.SampledFrom([]Kind{KindMoveContainer, KindCreateExtendedNetwork}).Draw(t, "kind"))
 	}
 	return anyOf(t, Kind(rapid.IntRange(1, int(KindLeaveNetwork)).Draw(t, "kind")))
 }
@@ -44,11 +44,14 @@ func anyOf(t *rapid.T, kind Kind) Command {
 		return CreateNetwork{Network: Network{ID: network.Draw(t, "network"), Name: name, Subnet: rapid.SampledFrom([]netip.Prefix{
 			{}, netip.MustParsePrefix("10.1.1.0/29"), netip.MustParsePrefix("10.1.0.0/16"),
 		}).Draw(t, "subnet")}}
+	case KindCreateExtendedNetwork:
+		six := Network{Subnet: netip.MustParsePrefix(few("fd0").Draw(t, "subnet6") + "::/126")}
+		return CreateExtendedNetwork{anyOf(t, KindCreateNetwork).(CreateNetwork), &six}
 	case KindRemoveNetwork:
 		return RemoveNetwork{network.Draw(t, "network")}
 	case KindJoinNetworks:
 		return JoinNetworks{ContainerID: id, Now: seq%2 == 0, Networks: rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Join {
-			return Join{NetworkID: network.Draw(t, "network"), Address: rapid.SampledFrom([]netip.Addr{{}, netip.MustParseAddr("10.1.1.2")}).Draw(t, "address")}
+			return Join{NetworkID: network.Draw(t, "network"), Address: rapid.SampledFrom([]netip.Addr{{}, netip.MustParseAddr("10.1.1.2"), netip.MustParseAddr("fd01::2")}).Draw(t, "address")}
 		}), 0, 2).Draw(t, "joins")}
 	case KindLeaveNetwork:
 		return LeaveNetwork{ContainerID: id, NetworkID: network.Draw(t, "network")}
@@ -215,6 +218,7 @@ func consistent(t *rapid.T, s *State) {
 		require.Equal(t, c.ID, found.ID)
 	}
 	consistentNetworks(t, v)
+	consistentIPv6(t, v)
 	taken := map[string]string{}
 	for _, p := range portClaims.all(v.db.Txn(false)) {
 		k := portPrefix(p.Port.Proto, p.Port.HostPort)
@@ -252,6 +256,39 @@ func consistentNetworks(t *rapid.T, v *view) {
 			require.True(t, all[a.NetworkID].Subnet.Contains(a.Address))
 			require.NotEqual(t, all[a.NetworkID].Gateway, a.Address)
 			has[a.Address] = a.ContainerID
+		}
+	}
+}
+
+// TestAddressesHaveOneContainer: whatever containers join, leave, move and go.
+func TestAddressesHaveOneContainer(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		s := NewState()
+		for range 80 {
+			_, _ = s.Propose(context.Background(), anyOf(t, rapid.SampledFrom([]Kind{ // many make no sense
+				KindJoinNetworks, KindPutNode, KindClaimContainer, KindCreateExtendedNetwork,
+				KindLeaveNetwork, KindMoveContainer, KindRemoveContainer, KindRemoveNetwork,
+			}).Draw(t, "kind")))
+			consistentIPv6(t, s.view())
+		}
+	})
+}
+
+// consistentIPv6 checks that IPv6 records come and go with those of IPv4.
+func consistentIPv6(t *rapid.T, v *view) {
+	six, txn := Networks6(v), v.db.Txn(false)
+	for id := range six {
+		_, ok := networks.get(txn, id)
+		require.True(t, ok, "network %s is gone", id)
+	}
+	has := map[netip.Addr]bool{}
+	for _, a := range Attachments6(v) {
+		twin, ok := attachments.get(txn, a.NetworkID+a.ContainerID)
+		require.True(t, ok)
+		require.Equal(t, twin.NodeID, a.NodeID)
+		if n := six[a.NetworkID]; a.Address.IsValid() {
+			require.True(t, !has[a.Address] && n.Subnet.Contains(a.Address) && a.Address != n.Gateway, "address %s", a.Address)
+			has[a.Address] = true
 		}
 	}
 }
