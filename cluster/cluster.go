@@ -44,7 +44,7 @@ type Members interface {
 	Watch(ctx context.Context) ([]membership.Member, <-chan membership.Event)
 }
 
-// Config describes a node's part in a cluster. All but HostUp, TakenPorts, PackFiles, Routed, Tell, Subnet, Now, OnChange
+// Config describes a node's part in a cluster. All but HostUp, TakenPorts, PackFiles, Routed, CheckParent, Tell, Subnet, Now, OnChange
 // and Logger is required.
 type Config struct {
 	// Dir keeps cluster.json and catalog/.
@@ -72,7 +72,9 @@ type Config struct {
 	Containers ContainerMover
 	Bulk       replica.Wire
 	// Routed are the subnets that this host has routes to: networks get others. If nil, none.
-	Routed func() []netip.Prefix
+	Routed func(ipv6 bool) []netip.Prefix
+	// CheckParent says why this host can't have a macvlan or ipvlan network. If nil, it can have any.
+	CheckParent func(driver string, options map[string]string) error
 	// Tell adds an event of the cluster to this node's. If nil, nobody hears of it.
 	Tell func(kind events.Type, action events.Action, id string, attributes map[string]string)
 	// Subnet of the containers of a cluster that Init begins; catalog.DefaultSubnet if
@@ -139,8 +141,11 @@ func New(cfg Config) *Cluster {
 	if cfg.PackFiles == nil {
 		cfg.PackFiles = func(string) ([]byte, error) { return nil, errors.ErrUnsupported }
 	}
+	if cfg.CheckParent == nil {
+		cfg.CheckParent = func(string, map[string]string) error { return nil }
+	}
 	if cfg.Routed == nil {
-		cfg.Routed = func() []netip.Prefix { return nil }
+		cfg.Routed = func(bool) []netip.Prefix { return nil }
 	}
 	if cfg.Tell == nil {
 		cfg.Tell = func(events.Type, events.Action, string, map[string]string) {}

@@ -28,8 +28,9 @@ func (r *Router) networks(ctx context.Context) ([]network.Inspect, error) {
 	}
 	r.sync(ctx, listSync)
 	v := r.reader.View()
+	six := catalog.Networks6(v)
 	for _, n := range catalog.Networks(v) {
-		all = append(all, shownNetwork(n))
+		all = append(all, shownNetwork(n, six[n.ID]))
 	}
 	at := map[string]int{}
 	for i := range all {
@@ -49,12 +50,15 @@ func (r *Router) networks(ctx context.Context) ([]network.Inspect, error) {
 	return all, nil
 }
 
-func shownNetwork(n catalog.Network) network.Inspect {
+func shownNetwork(n, six catalog.Network) network.Inspect {
 	out := network.Inspect{Network: network.Network{
 		Name: n.Name, ID: n.ID, Created: n.Created, Scope: "local", Driver: n.Driver, EnableIPv4: true,
 		IPAM:     network.IPAM{Driver: "default", Options: map[string]string{}, Config: []network.IPAMConfig{{Subnet: n.Subnet, IPRange: n.Range, Gateway: n.Gateway}}},
 		Internal: n.Internal, Attachable: n.Attachable, Options: n.Options, Labels: n.Labels,
 	}}
+	if out.EnableIPv6 = six.Subnet.IsValid(); out.EnableIPv6 {
+		out.IPAM.Config = append(out.IPAM.Config, network.IPAMConfig{Subnet: six.Subnet, IPRange: six.Range, Gateway: six.Gateway})
+	}
 	if n.Driver == "overlay" {
 		out.Scope = "swarm"
 	}
@@ -100,11 +104,16 @@ func (r *Router) CreateNetwork(ctx context.Context, o network.CreateRequest) (ne
 		ID: newID(), Name: o.Name, Driver: cmp.Or(strings.TrimPrefix(o.Driver, "default"), "bridge"),
 		Internal: o.Internal, Attachable: o.Attachable, Labels: o.Labels, Options: o.Options,
 	}
-	if o.IPAM != nil && len(o.IPAM.Config) > 0 {
-		c := o.IPAM.Config[0]
-		n.Subnet, n.Range, n.Gateway = c.Subnet, c.IPRange, c.Gateway
+	if n.OnParent() {
+		if err := r.checkParent(n.Driver, n.Options); err != nil {
+			return none, err
+		}
 	}
-	res, err := r.store.Propose(ctx, catalog.CreateNetwork{Network: n, Avoid: append(surroundings(r.reader.View()), r.routed()...)})
+	create, err := r.withSubnets(ctx, n, o)
+	if err != nil {
+		return none, err
+	}
+	res, err := r.store.Propose(ctx, create)
 	if err != nil {
 		return none, err
 	}
@@ -237,11 +246,11 @@ func (r *Router) resolveNetworks(ctx context.Context, o *api.CreateOptions) ([]c
 			o.HostConfig.NetworkMode = container.NetworkMode(n.Name)
 		}
 		if named[n.Name] = inNetwork(n, e); n.ID != "" {
-			joins = append(joins, join(n, e))
+			joins = append(joins, join(n, e)...)
 		}
 	}
 	o.Networking = &network.NetworkingConfig{EndpointsConfig: named}
-	slices.SortFunc(joins, func(a, b catalog.Join) int { return strings.Compare(a.NetworkID, b.NetworkID) })
+	slices.SortStableFunc(joins, func(a, b catalog.Join) int { return strings.Compare(a.NetworkID, b.NetworkID) })
 	return joins, nil
 }
 
@@ -254,18 +263,17 @@ func inNetwork(n catalog.Network, e *network.EndpointSettings) *network.Endpoint
 	return e
 }
 
-func join(n catalog.Network, e *network.EndpointSettings) catalog.Join {
-	j := catalog.Join{NetworkID: n.ID}
-	if e != nil && e.IPAMConfig != nil {
-		j.Address = e.IPAMConfig.IPv4Address
+func join(n catalog.Network, e *network.EndpointSettings) []catalog.Join {
+	if e == nil || e.IPAMConfig == nil {
+		return []catalog.Join{{NetworkID: n.ID}}
 	}
-	return j
+	return catalog.Joins(n.ID, e.IPAMConfig.IPv4Address, e.IPAMConfig.IPv6Address)
 }
 
 // ClaimAddresses has a container of this node that is about to start get its addresses in
 // user-defined networks, and returns them by network: another one may have taken them while it
 // didn't run. None means that there is nobody to ask.
-func (c *Cluster) ClaimAddresses(ctx context.Context, id string, in []catalog.Join) (map[string]netip.Addr, error) {
+func (c *Cluster) ClaimAddresses(ctx context.Context, id string, in []catalog.Join) (map[string][]netip.Addr, error) {
 	s, err := c.current()
 	if err != nil {
 		return nil, nil // it is in no cluster
@@ -285,9 +293,9 @@ func (c *Cluster) ClaimAddresses(ctx context.Context, id string, in []catalog.Jo
 	if err != nil {
 		return nil, err
 	}
-	claimed := map[string]netip.Addr{}
+	claimed := map[string][]netip.Addr{}
 	for _, a := range res.Attachments {
-		claimed[a.NetworkID] = a.Address
+		claimed[a.NetworkID] = append(claimed[a.NetworkID], a.Address)
 	}
 	return claimed, nil
 }
@@ -319,9 +327,9 @@ func (r *Router) ConnectNetwork(ctx context.Context, id string, o network.Connec
 	if n.ID != "" {
 		j := join(n, o.EndpointConfig)
 		if in && catalog.Live(c.State) {
-			j.Address = netip.Addr{} // the node will refuse: the container keeps what it has
+			j = join(n, nil) // the node will refuse: the container keeps what it has
 		}
-		if _, err := r.store.Propose(ctx, catalog.JoinNetworks{ContainerID: c.ID, Networks: []catalog.Join{j}, Now: catalog.Live(c.State)}); err != nil {
+		if _, err := r.store.Propose(ctx, catalog.JoinNetworks{ContainerID: c.ID, Networks: j, Now: catalog.Live(c.State)}); err != nil {
 			return err
 		}
 	}

@@ -78,7 +78,21 @@ func (r *Router) pins(v catalog.View, p *creation) []scheduler.Pin {
 			}
 		}
 	}
+	if len(pins) == 0 && len(p.rules) == 0 {
+		return r.parentPin(v, p)
+	}
 	return pins
+}
+
+// parentPin keeps a container of a macvlan or ipvlan network on this node: other hosts may not have
+// the parent link.
+func (r *Router) parentPin(v catalog.View, p *creation) []scheduler.Pin {
+	for _, n := range catalog.Networks(v) {
+		if n.OnParent() && slices.ContainsFunc(p.joins, func(j catalog.Join) bool { return j.NetworkID == n.ID }) {
+			return []scheduler.Pin{{NodeID: r.self, Why: "it took the request, and network " + n.Name + " uses a link of its host"}}
+		}
+	}
+	return nil
 }
 
 // volumePin is the node that a named volume is on, if it is on one.

@@ -62,11 +62,12 @@ type RouterConfig struct {
 	// Reader is Store with liveness.
 	Reader catalog.Reader
 	// AskPorts asks a node which of some ports other programs of its host have.
-	AskPorts  func(ctx context.Context, nodeID string, ports []catalog.Port) ([]catalog.Port, error)
-	PackFiles func(path string) ([]byte, error)
-	Routed    func() []netip.Prefix // as Config has them, here and below
-	Tell      func(events.Type, events.Action, string, map[string]string)
-	Logger    *slog.Logger
+	AskPorts    func(ctx context.Context, nodeID string, ports []catalog.Port) ([]catalog.Port, error)
+	PackFiles   func(path string) ([]byte, error)
+	Routed      func(ctx context.Context, ipv6 bool) []netip.Prefix  // of all hosts
+	CheckParent func(driver string, options map[string]string) error // as Config has it, here and below
+	Tell        func(events.Type, events.Action, string, map[string]string)
+	Logger      *slog.Logger
 }
 
 // Router is the cluster as one engine, for a server: it decides about what the whole
@@ -84,10 +85,11 @@ type Router struct {
 
 	upcoming upcoming
 
-	askPorts  func(ctx context.Context, nodeID string, ports []catalog.Port) ([]catalog.Port, error)
-	packFiles func(path string) ([]byte, error)
-	routed    func() []netip.Prefix
-	tell      func(events.Type, events.Action, string, map[string]string)
+	askPorts    func(ctx context.Context, nodeID string, ports []catalog.Port) ([]catalog.Port, error)
+	packFiles   func(path string) ([]byte, error)
+	routed      func(ctx context.Context, ipv6 bool) []netip.Prefix
+	checkParent func(driver string, options map[string]string) error
+	tell        func(events.Type, events.Action, string, map[string]string)
 }
 
 var _ interface {
@@ -103,7 +105,7 @@ func NewRouter(c RouterConfig) *Router {
 	return &Router{
 		Engine: c.Local, self: c.Self, peer: c.Peer, store: c.Store, reader: c.Reader, log: c.Logger,
 		upcoming: upcoming{all: map[string]placed{}},
-		askPorts: c.AskPorts, packFiles: c.PackFiles, routed: c.Routed, tell: c.Tell,
+		askPorts: c.AskPorts, packFiles: c.PackFiles, routed: c.Routed, checkParent: c.CheckParent, tell: c.Tell,
 	}
 }
 

@@ -109,7 +109,7 @@ func newSession(cfg Config, e entrance) (*session, error) {
 	s.reach = catalog.WithLiveness(s.live, s.hosts.alive, s.hosts.changed)
 	s.router = NewRouter(RouterConfig{
 		Self: cfg.Self.ID, Local: cfg.Local, Store: s.cat, Reader: s.live, Logger: cfg.Logger,
-		AskPorts: s.askPorts, PackFiles: cfg.PackFiles, Routed: cfg.Routed, Tell: cfg.Tell,
+		AskPorts: s.askPorts, PackFiles: cfg.PackFiles, Routed: s.allRoutes, CheckParent: cfg.CheckParent, Tell: cfg.Tell,
 		Peer: func(ctx context.Context, id string) (Peer, error) {
 			if id == cfg.Self.ID {
 				return cfg.Local, nil
@@ -139,6 +139,7 @@ func (s *session) run(ctx context.Context, member func()) error {
 	top.Go(func() error { return s.reach.Run(ctx) })
 	top.Go(func() error { return s.hosts.run(ctx, s.live) })
 	top.Go(func() error { return s.servePorts(ctx) })
+	top.Go(func() error { return s.serveRoutes(ctx) })
 	top.Go(func() error { return s.serveFiles(ctx) })
 	top.Go(func() error { return s.serveVolumes(ctx) })
 	top.Go(func() error { return s.serveContainers(ctx) })

@@ -200,7 +200,7 @@ func TestHostRestart(t *testing.T) {
 // clusterSays answers for a cluster.
 type clusterSays struct {
 	ports     func(wanted []PortRange) ([]uint16, error)
-	addresses func(in []network.Attachment) (map[string]netip.Addr, error)
+	addresses func(in []network.Attachment) (map[string][]netip.Addr, error)
 	ended     []string // containers that couldn't start
 }
 
@@ -208,7 +208,7 @@ func (c *clusterSays) ClaimPorts(_ context.Context, _ string, wanted []PortRange
 	return c.ports(wanted)
 }
 
-func (c *clusterSays) ClaimAddresses(_ context.Context, _ string, in []network.Attachment) (map[string]netip.Addr, error) {
+func (c *clusterSays) ClaimAddresses(_ context.Context, _ string, in []network.Attachment) (map[string][]netip.Addr, error) {
 	return c.addresses(in)
 }
 
@@ -236,14 +236,14 @@ func TestClaimsOfFailedStart(t *testing.T) {
 // the host boots.
 func TestAddressesAtStart(t *testing.T) {
 	w := newWorld(t)
-	asked, given := netip.MustParseAddr("10.3.0.9"), map[string]netip.Addr{}
-	w.claims = &clusterSays{addresses: func(in []network.Attachment) (map[string]netip.Addr, error) {
+	asked, given := netip.MustParseAddr("10.3.0.9"), map[string][]netip.Addr{}
+	w.claims = &clusterSays{addresses: func(in []network.Attachment) (map[string][]netip.Addr, error) {
 		if len(in) != 1 || in[0].Network != "net-id" || in[0].Address != asked {
 			return nil, api.InvalidArgument("asked for %v", in)
 		}
 		return maps.Clone(given), nil
 	}}
-	given["net-id"] = asked
+	given["net-id"] = []netip.Addr{asked}
 	a := w.boot(t, w.handle(0))
 	c, err := a.CreateContainer(t.Context(), api.CreateOptions{
 		Config:     &container.Config{Image: "busybox", Cmd: []string{"forever"}},
@@ -259,9 +259,9 @@ func TestAddressesAtStart(t *testing.T) {
 	clear(w.tasks) // no process survives a reboot
 	clear(w.mounted)
 	clear(w.sandboxes)
-	given["net-id"] = netip.MustParseAddr("10.3.0.10")
+	given["net-id"] = []netip.Addr{netip.MustParseAddr("10.3.0.10")}
 	b := w.boot(t, w.handle(0))
-	require.Equal(t, given["net-id"], b.state(t, c.ID, container.StateRunning).NetworkSettings.Networks["net"].IPAddress)
+	require.Equal(t, given["net-id"][0], b.state(t, c.ID, container.StateRunning).NetworkSettings.Networks["net"].IPAddress)
 }
 
 func TestHostShutdown(t *testing.T) {

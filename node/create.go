@@ -258,7 +258,7 @@ func endpointsAsked(asked *network.NetworkingConfig, host *container.HostConfig)
 			if e == nil {
 				e = &network.EndpointSettings{}
 			}
-			if err := checkEndpoint(e); err != nil {
+			if err := checkEndpoint(name, e); err != nil {
 				return nil, err
 			}
 			all[name] = e.Copy()

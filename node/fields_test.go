@@ -441,16 +441,13 @@ var mountFields = map[string]field{
 	}, inMemory},
 }
 
-const (
-	noIPv6  = "IPv6 isn't supported yet"
-	answers = "answers have it"
-)
+const answers = "answers have it"
 
 var endpointFields = map[string]field{
 	"IPAMConfig.IPv4Address": {honoured, "", func(r *asking) {
 		r.IPAMConfig = &mobynet.EndpointIPAMConfig{IPv4Address: netip.MustParseAddr("10.1.0.9")}
 	}, nil},
-	"IPAMConfig.IPv6Address": {refused, noIPv6, func(r *asking) {
+	"IPAMConfig.IPv6Address": {refused, "the default network has no IPv6; networks made with `--ipv6` honour it", func(r *asking) {
 		r.IPAMConfig = &mobynet.EndpointIPAMConfig{IPv6Address: netip.MustParseAddr("fd00::9")}
 	}, nil},
 	"IPAMConfig.LinkLocalIPs": {honoured, "", func(r *asking) {

@@ -100,6 +100,9 @@ func (n *Node) hostsFile(r record, p place) string {
 			names += " " + short
 		}
 		fmt.Fprintf(&b, "%s\t%s\n", e.Address.Addr(), names)
+		if e.Address6.IsValid() {
+			fmt.Fprintf(&b, "%s\t%s\n", e.Address6.Addr(), names)
+		}
 	}
 	return b.String()
 }

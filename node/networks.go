@@ -91,7 +91,7 @@ func (n *Node) ConnectNetwork(ctx context.Context, name string, o mobynet.Connec
 	if asked == nil {
 		asked = &mobynet.EndpointSettings{}
 	}
-	if err := checkEndpoint(asked); err != nil {
+	if err := checkEndpoint(name, asked); err != nil {
 		return err
 	}
 	if asked.NetworkID == "" || listing.IsPredefined(name) {
@@ -128,13 +128,20 @@ func (n *Node) ConnectNetwork(ctx context.Context, name string, o mobynet.Connec
 }
 
 // checkEndpoint refuses addresses that a container can't have.
-func checkEndpoint(e *mobynet.EndpointSettings) error {
+func checkEndpoint(name string, e *mobynet.EndpointSettings) error {
 	if e.IPAMConfig == nil {
 		return nil
 	}
 	local := e.IPAMConfig.LinkLocalIPs
-	if e.IPAMConfig.IPv6Address.IsValid() || slices.ContainsFunc(local, netip.Addr.Is6) {
-		return api.NotImplemented("IPv6 addresses are not supported yet")
+	switch six := e.IPAMConfig.IPv6Address; {
+	case e.IPAMConfig.IPv4Address.Unmap().Is6():
+		return api.InvalidArgument("invalid IPv4 address: %s", e.IPAMConfig.IPv4Address)
+	case six.Is4():
+		return api.InvalidArgument("invalid IPv6 address: %s", six)
+	case six.IsValid() && listing.IsPredefined(name):
+		return api.InvalidArgument("network %s has no IPv6: use one made by `docker network create --ipv6`", name)
+	case slices.ContainsFunc(local, netip.Addr.Is6):
+		return api.NotImplemented("link-local IPv6 addresses are not supported yet")
 	}
 	for _, a := range local {
 		if !a.IsLinkLocalUnicast() {

@@ -132,7 +132,7 @@ func TestPortsOpenWithAWayOut(t *testing.T) {
 			}
 			return nil, nil
 		},
-		addresses: func([]network.Attachment) (map[string]netip.Addr, error) { return nil, nil },
+		addresses: func([]network.Attachment) (map[string][]netip.Addr, error) { return nil, nil },
 	}
 	a := w.boot(t, w.handle(0))
 	c, err := a.CreateContainer(t.Context(), api.CreateOptions{

@@ -60,7 +60,7 @@ type Claims interface {
 	ClaimPorts(ctx context.Context, container string, wanted []PortRange) ([]uint16, error)
 	// ClaimAddresses claims addresses in user-defined networks, by network ID. None means that
 	// the container has those from before.
-	ClaimAddresses(ctx context.Context, container string, in []network.Attachment) (map[string]netip.Addr, error)
+	ClaimAddresses(ctx context.Context, container string, in []network.Attachment) (map[string][]netip.Addr, error)
 	// EndStart says that the container couldn't start: others may have what it claimed.
 	EndStart(ctx context.Context, container string) error
 }

@@ -170,7 +170,7 @@ func attachment(name string, asked *mobynet.EndpointSettings) network.Attachment
 		a.Network = asked.NetworkID
 	}
 	if asked.IPAMConfig != nil {
-		a.Address, a.LinkLocal = asked.IPAMConfig.IPv4Address, asked.IPAMConfig.LinkLocalIPs
+		a.Address, a.Address6, a.LinkLocal = asked.IPAMConfig.IPv4Address, asked.IPAMConfig.IPv6Address, asked.IPAMConfig.LinkLocalIPs
 	}
 	return a
 }
@@ -211,7 +211,7 @@ func (n *Node) claimAddresses(ctx context.Context, q network.Request) error {
 	if len(in) == 0 {
 		return nil
 	}
-	var claimed map[string]netip.Addr
+	var claimed map[string][]netip.Addr
 	if n.cfg.Claims != nil {
 		var err error
 		if claimed, err = n.cfg.Claims.ClaimAddresses(ctx, q.ContainerID, in); err != nil {
@@ -220,10 +220,21 @@ func (n *Node) claimAddresses(ctx context.Context, q network.Request) error {
 	}
 	for i, a := range q.Networks {
 		if a.Network != "" {
-			q.Networks[i].Address = claimed[a.Network]
+			q.Networks[i].Address, q.Networks[i].Address6 = byVersion(claimed[a.Network])
 		}
 	}
 	return nil
+}
+
+func byVersion(addresses []netip.Addr) (v4, v6 netip.Addr) {
+	for _, a := range addresses {
+		if a.Is6() {
+			v6 = a
+		} else {
+			v4 = a
+		}
+	}
+	return v4, v6
 }
 
 // claimTries is how many ports the cluster is asked for before one must be free on this host.
@@ -362,7 +373,7 @@ func settings(asked *mobynet.EndpointSettings, e network.Endpoint, networkID str
 		s = &mobynet.EndpointSettings{}
 	}
 	s.DNSNames = nil // as far as the caller made them up
-	s.IPv6Gateway, s.GlobalIPv6Address, s.GlobalIPv6PrefixLen = netip.Addr{}, netip.Addr{}, 0
+	s.IPv6Gateway, s.GlobalIPv6Address, s.GlobalIPv6PrefixLen = e.Gateway6, e.Address6.Addr(), max(0, e.Address6.Bits())
 	s.NetworkID, s.EndpointID = networkID, e.ID
 	s.Gateway, s.IPAddress = e.Gateway, e.Address.Addr()
 	if e.Address.IsValid() {

@@ -291,9 +291,12 @@ func TestNetworksAsDockerShowsThem(t *testing.T) {
 }
 
 func TestNetworksThatCantBeMade(t *testing.T) {
-	yes := true
+	yes, no := true, false
 	for name, o := range map[string]network.CreateRequest{
-		"no name": {}, "predefined": {Name: "host"}, "driver": {Name: "x", Driver: "macvlan"}, "IPv6": {Name: "x", EnableIPv6: &yes},
+		"no name": {}, "predefined": {Name: "host"}, "driver": {Name: "x", Driver: "nosuch"}, "no IPv4": {Name: "x", EnableIPv4: &no},
+		"MTU":         {Name: "x", Options: map[string]string{"com.docker.network.driver.mtu": "big"}},
+		"MTU of IPv6": {Name: "x", EnableIPv6: &yes, Options: map[string]string{"com.docker.network.driver.mtu": "1279"}},
+		"routed":      {Name: "x", Options: map[string]string{"com.docker.network.bridge.gateway_mode_ipv6": "routed"}},
 		"no traffic":  {Name: "x", Options: map[string]string{"com.docker.network.bridge.enable_icc": "false"}},
 		"bound":       {Name: "x", Options: map[string]string{"com.docker.network.bridge.host_binding_ipv4": "127.0.0.1"}},
 		"isolated":    {Name: "x", Options: map[string]string{"com.docker.network.bridge.gateway_mode_ipv4": "isolated"}},

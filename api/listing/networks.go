@@ -1,8 +1,10 @@
 package listing
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -65,18 +67,57 @@ func CheckNetwork(o network.CreateRequest) error {
 		return api.InvalidArgument("network name cannot be empty")
 	case IsPredefined(o.Name) || o.Name == network.NetworkDefault:
 		return api.Errorf(errdefs.ErrPermissionDenied, "operation is not permitted on predefined %s network", o.Name)
-	case !slices.Contains([]string{"", "default", "bridge", "overlay"}, o.Driver):
+	case !slices.Contains([]string{"", "default", "bridge", "overlay", "macvlan", "ipvlan"}, o.Driver):
 		return api.NotFound(`could not find plugin %s in v1 plugin registry: plugin "%s" not found`, o.Driver, o.Driver)
-	case o.EnableIPv6 != nil && *o.EnableIPv6, o.EnableIPv4 != nil && !*o.EnableIPv4:
-		return api.NotImplemented("networks with IPv6 are not supported yet")
+	case o.EnableIPv4 != nil && !*o.EnableIPv4:
+		return api.NotImplemented("networks without IPv4 are not supported yet")
 	case o.ConfigOnly || o.ConfigFrom != nil && o.ConfigFrom.Network != "" || o.Ingress:
 		return api.NotImplemented("config-only and ingress networks are not supported yet")
-	case o.IPAM != nil && (o.IPAM.Driver != "" && o.IPAM.Driver != "default" || len(o.IPAM.Config) > 1):
-		return api.NotImplemented("networks with several subnets or an IPAM plugin are not supported yet")
-	case o.IPAM != nil && len(o.IPAM.Config) == 1 && len(o.IPAM.Config[0].AuxAddress) > 0:
-		return api.NotImplemented("auxiliary addresses are not supported yet")
+	case o.IPAM != nil && o.IPAM.Driver != "" && o.IPAM.Driver != "default":
+		return api.NotImplemented("IPAM plugins are not supported yet")
+	}
+	_, v6, err := Subnets(o)
+	if err != nil {
+		return err
+	}
+	if _, err := MTU(o.Options, v6 != nil); err != nil {
+		return err
 	}
 	return checkProtection(o.Options)
+}
+
+// Subnets is what a request says of a network's addresses. v6 is nil unless it enables IPv6: as with
+// Docker, an IPv6 subnet alone doesn't.
+func Subnets(o network.CreateRequest) (v4 network.IPAMConfig, v6 *network.IPAMConfig, err error) {
+	asked := map[bool]network.IPAMConfig{}
+	for _, c := range cmp.Or(o.IPAM, &network.IPAM{}).Config {
+		six := cmp.Or(c.Subnet.Addr(), c.IPRange.Addr(), c.Gateway).Is6()
+		if _, twice := asked[six]; twice {
+			return v4, nil, api.NotImplemented("several subnets of one IP version in a network are not supported yet")
+		}
+		if len(c.AuxAddress) > 0 {
+			return v4, nil, api.NotImplemented("auxiliary addresses are not supported yet: keep containers off them with --ip-range")
+		}
+		asked[six] = c
+	}
+	if c := asked[true]; o.EnableIPv6 != nil && *o.EnableIPv6 {
+		v6 = &c
+	}
+	return asked[false], v6, nil
+}
+
+// MTU is the limit that a network's options set for packets, in bytes; 0 if they set none.
+func MTU(options map[string]string, ipv6 bool) (int, error) {
+	const key = "com.docker.network.driver.mtu"
+	least := uint64(68)
+	if ipv6 {
+		least = 1280
+	}
+	mtu, err := strconv.ParseUint(cmp.Or(options[key], "0"), 10, 16)
+	if err != nil || mtu != 0 && mtu < least {
+		return 0, api.InvalidArgument("invalid %s %.20q: use a number from %d to 65535", key, options[key], least)
+	}
+	return int(mtu), nil
 }
 
 // checkProtection refuses options that whoever asks for them relies on. Others change little.
@@ -88,7 +129,7 @@ func checkProtection(options map[string]string) error {
 		return api.NotImplemented("networks without traffic between containers are not supported yet")
 	case bound.IsValid() && !bound.IsUnspecified():
 		return api.NotImplemented("an address for all published ports of a network is not supported yet: say it with each port, as in -p %s:80:80", bound)
-	case !slices.Contains([]string{"", "nat"}, options[bridge+"gateway_mode_ipv4"]):
+	case !slices.Contains([]string{"", "nat"}, options[bridge+"gateway_mode_ipv4"]), !slices.Contains([]string{"", "nat"}, options[bridge+"gateway_mode_ipv6"]):
 		return api.NotImplemented("other gateway modes than nat are not supported yet")
 	}
 	return nil

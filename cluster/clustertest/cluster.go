@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"hash/fnv"
 	"log/slog"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"sync"
@@ -102,7 +103,7 @@ func (l *Lab) Make(id string) (n *Node, run func()) {
 	peers := newPeers(n.wire)
 	n.Cluster = cluster.New(cluster.Config{
 		Dir: filepath.Join(l.dir, id), Now: func() time.Time { return l.now(id) }, Wire: n.wire, Local: peer{n.Host, alone}, Tell: n.Host.Tell, Logger: log,
-		Volumes: mover{n.Host}, Bulk: n.wire,
+		Volumes: mover{n.Host}, Bulk: n.wire, Routed: func(bool) []netip.Prefix { return n.Host.Routes },
 		OnChange: func(bool) { n.front.show(n.Cluster.Engine(), log) },
 		Self: catalog.Node{
 			Name: "node-" + id, Control: n.wire.Addrs(), Gossip: gossip.Addr(), OS: "linux", Arch: "amd64",

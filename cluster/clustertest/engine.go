@@ -4,6 +4,7 @@ package clustertest
 import (
 	"context"
 	"errors"
+	"net/netip"
 	"strconv"
 	"sync"
 
@@ -30,6 +31,8 @@ type Hosts struct {
 // Host is one node's engine.
 type Host struct {
 	*apitest.Fake
+	// Routes are the subnets that the host has routes to.
+	Routes []netip.Prefix
 	// BeforeCreate, if set, is called before a container is made.
 	BeforeCreate func(name string)
 	// AfterCreate, if set, may turn the answer to a container's creation into an error.

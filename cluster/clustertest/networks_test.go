@@ -126,3 +126,24 @@ func TestHalfConnected(t *testing.T) {
 		require.Zero(t, in())
 	})
 }
+
+func TestSubnetsAvoidAllHostsRoutes(t *testing.T) {
+	inBubble(t, func(t *testing.T, l *clustertest.Lab) {
+		nodes := l.Form(t.Context(), "a", "b", "c")
+		for i, route := range []string{"172.18.0.0/16", "172.19.0.0/16", "172.20.0.0/24"} {
+			nodes[i].Host.Routes = []netip.Prefix{netip.MustParsePrefix(route)}
+		}
+		nodes[2].Host.Routes = append(nodes[2].Host.Routes, netip.MustParsePrefix("2001:db8::/64"))
+		create := func(name, six string) error {
+			yes := true
+			subnet := []network.IPAMConfig{{Subnet: netip.MustParsePrefix(six)}}
+			_, err := nodes[0].Engine().CreateNetwork(t.Context(), network.CreateRequest{Name: name, EnableIPv6: &yes, IPAM: &network.IPAM{Config: subnet}})
+			return err
+		}
+		require.ErrorContains(t, create("net", "2001:db8::/64"), "a host uses 2001:db8::/64")
+		require.NoError(t, create("net", "2001:db8:0:0:1::/80"))
+		require.Equal(t, "172.20.16.0/20", catalog.Networks(nodes[0].Reader().View())[0].Subnet.String())
+		l.Stop("c")
+		require.NoError(t, create("next", "fd00::/64"), "a host that is away holds nothing up")
+	})
+}

@@ -290,6 +290,10 @@ func networked(t *testing.T, containers map[string][]string) (*catalog.State, ma
 	for _, name := range []string{"inner", "inner2", "outer"} {
 		propose(catalog.CreateNetwork{Network: catalog.Network{ID: name, Name: name, Internal: strings.HasPrefix(name, "inner")}})
 	}
+	propose(catalog.CreateExtendedNetwork{
+		CreateNetwork: catalog.CreateNetwork{Network: catalog.Network{ID: "dual", Name: "dual"}},
+		IPv6:          &catalog.Network{Subnet: netip.MustParsePrefix("fd00::/64")},
+	})
 	at := map[string]netip.Addr{}
 	for i, name := range slices.Sorted(maps.Keys(containers)) {
 		c := discoverytest.Running(name, "id1", fmt.Sprintf("10.77.0.%d", i+2), nil)
@@ -301,7 +305,9 @@ func networked(t *testing.T, containers map[string][]string) (*catalog.State, ma
 			if id != "bridge" {
 				propose(catalog.JoinNetworks{ContainerID: c.ID, Networks: []catalog.Join{{NetworkID: id}}})
 				for _, a := range catalog.AttachmentsOf(s.View(), c.ID) {
-					if a.NetworkID == id {
+					if a.NetworkID == id && a.Address.Is6() {
+						e.GlobalIPv6Address, c.Addresses = a.Address, append(c.Addresses, a.Address)
+					} else if a.NetworkID == id {
 						e.IPAddress = a.Address
 					}
 				}
@@ -367,4 +373,19 @@ func TestInternalNetworksAskNobodyElse(t *testing.T) {
 		}
 	}
 	require.Len(t, askFrom(t, newServer(t, cat), inner, "both.", mdns.TypeA).Answer, 1)
+}
+
+// Only the containers of a network learn its IPv6 addresses, and whose they are.
+func TestIPv6DependsOnTheAsker(t *testing.T) {
+	cat, at := networked(t, map[string][]string{"db": {"dual", "outer"}, "near": {"dual"}, "web": {"outer"}, "plain": {"bridge"}})
+	s := newServer(t, cat, "192.0.2.53")
+	s.dial = func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no") }
+	reverse, err := mdns.ReverseAddr("fd00::2")
+	require.NoError(t, err)
+	require.Contains(t, askFrom(t, s, at["near dual"], "db.", mdns.TypeAAAA).String(), "fd00::2")
+	require.Contains(t, askFrom(t, s, at["near dual"], reverse, mdns.TypePTR).String(), "db.shoal.")
+	for _, from := range []string{"web outer", "plain bridge"} {
+		require.Empty(t, askFrom(t, s, at[from], "db.shoal.", mdns.TypeAAAA).Answer, from)
+		require.Equal(t, mdns.RcodeNameError, askFrom(t, s, at[from], reverse, mdns.TypePTR).Rcode, from)
+	}
 }

@@ -2,6 +2,7 @@ package dns
 
 import (
 	"cmp"
+	"encoding/hex"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -70,9 +71,7 @@ func build(v catalog.View, domain string) *index {
 	for i := range nodes {
 		b.nodes[nodes[i].ID] = &nodes[i]
 	}
-	b.networks = slices.SortedFunc(slices.Values(catalog.Networks(v)), func(a, b catalog.Network) int {
-		return a.Subnet.Addr().Compare(b.Subnet.Addr())
-	})
+	b.networks = subnetsOf(v)
 	b.attached(catalog.Attachments(v), cs)
 	for _, name := range []string{"", "node", "tag"} {
 		b.entry(b.names, name, "").public = true // these exist, so that what is below them may
@@ -94,6 +93,24 @@ func build(v catalog.View, domain string) *index {
 		b.node(&nodes[i])
 	}
 	return b.index
+}
+
+// subnetsOf lists each network once for each of its subnets, in their order. It leaves out macvlan and ipvlan
+// networks: they share their subnets with the hosts and with strangers.
+func subnetsOf(v catalog.View) []catalog.Network {
+	var all []catalog.Network
+	ipv6 := catalog.Networks6(v)
+	for _, n := range catalog.Networks(v) {
+		if n.OnParent() {
+			continue
+		}
+		all = append(all, n)
+		if six, ok := ipv6[n.ID]; ok {
+			all = append(all, six)
+		}
+	}
+	slices.SortFunc(all, func(a, b catalog.Network) int { return a.Subnet.Addr().Compare(b.Subnet.Addr()) })
+	return all
 }
 
 // attached notes who is in which networks, and what links call others there. Containers that don't run
@@ -140,14 +157,20 @@ func (b *builder) container(c *catalog.Container) {
 		if !e.IPAddress.IsValid() {
 			continue
 		}
-		direct = slices.DeleteFunc(direct, func(a netip.Addr) bool { return a == e.IPAddress })
+		at := []netip.Addr{e.IPAddress}
+		if e.GlobalIPv6Address.IsValid() {
+			at = append(at, e.GlobalIPv6Address)
+		}
+		direct = slices.DeleteFunc(direct, func(a netip.Addr) bool { return slices.Contains(at, a) })
 		own = append(own, e.NetworkID)
 		b.link(c.Addresses, e.Links)
 		if b.zones[e.NetworkID] == nil {
 			b.zones[e.NetworkID] = zone{}
 		}
-		b.enter(b.zones[e.NetworkID], c, []netip.Addr{e.IPAddress}, slices.Concat(e.Aliases, e.DNSNames), b.free)
-		b.reverse(b.zones[e.NetworkID], c, e.IPAddress)
+		b.enter(b.zones[e.NetworkID], c, at, slices.Concat(e.Aliases, e.DNSNames), b.free)
+		for _, a := range at {
+			b.reverse(b.zones[e.NetworkID], c, a)
+		}
 	}
 	if len(own) > 0 {
 		if len(direct) > 0 {
@@ -440,6 +463,12 @@ func (x *index) service(name string, from asker) (ts []target, known bool) {
 
 // owns says whether a reverse name is of an address of a container network.
 func (x *index) owns(name string) bool {
+	if nibbles, ok := strings.CutSuffix(name, ".ip6.arpa."); ok {
+		parts := strings.Split(nibbles, ".")
+		slices.Reverse(parts)
+		raw, err := hex.DecodeString(strings.Join(parts, ""))
+		return err == nil && len(raw) == 16 && x.network(netip.AddrFrom16([16]byte(raw))) != nil
+	}
 	digits, ok := strings.CutSuffix(name, ".in-addr.arpa.")
 	if !ok {
 		return false

@@ -87,16 +87,27 @@ func (c *containers) connectLinks(ctx context.Context, r Request, rec *record) e
 	if err := c.status.Degraded(); err != nil {
 		return err
 	}
-	p, err := c.pool.Take()
+	first, err := c.place(ctx, r.Networks[0], rec.ContainerID)
 	if err != nil {
+		return err
+	}
+	var p links.Prepared
+	if first.parent != nil {
+		p.Netns, err = c.pool.Bare()
+	} else {
+		p, err = c.pool.Take()
+	}
+	if err != nil {
+		c.main.leave(first.endpoint())
 		return err
 	}
 	defer c.pool.Settle()
 	defer p.Veth.Close()
 	rec.Netns = p.Netns
-	to, err := c.place(ctx, r.Networks[0], rec.ContainerID)
-	if err == nil {
-		err = c.plugIn(p.Veth, to, rec)
+	if first.parent != nil {
+		err = c.plugOnParent(first, rec)
+	} else {
+		err = c.plugIn(p.Veth, first, rec)
 	}
 	for _, a := range r.Networks[1:] {
 		if err == nil {
@@ -107,10 +118,29 @@ func (c *containers) connectLinks(ctx context.Context, r Request, rec *record) e
 		err = c.arrive(*rec)
 	}
 	if err != nil {
-		c.warn("a namespace stays", c.pool.Dissolve(p.Netns, append(rec.links(), p.Veth.Name)...))
+		c.warn("a namespace stays", c.dissolve(*rec))
 		c.main.leave(rec.Endpoints...)
 	}
 	return err
+}
+
+// dissolve lets go of a container's namespace. Links on a parent go at once: the container's next
+// start needs their addresses.
+func (c *containers) dissolve(rec record) error {
+	for _, e := range rec.Endpoints {
+		if !e.bridged() {
+			c.warn("a link stays until its namespace ends", c.unplug(rec, e))
+		}
+	}
+	return c.pool.Dissolve(rec.Netns, rec.links()...)
+}
+
+// unplug deletes one of a container's links.
+func (c *containers) unplug(rec record, e endpoint) error {
+	if e.bridged() {
+		return links.Delete(c.nl, e.Link)
+	}
+	return links.DeleteChild(c.pool.Path(rec.Netns), e.inside())
 }
 
 // place finds a container's place in a network. If it is the first one here, the network's devices are made.
@@ -127,7 +157,7 @@ func (c *containers) place(ctx context.Context, a Attachment, container string) 
 }
 
 func (c *containers) joinNetwork(ctx context.Context, a Attachment, container string) (spot, error) {
-	address, err := c.users.await(ctx, a.Network, container, a.Address)
+	a, err := c.users.await(ctx, container, a)
 	if err != nil {
 		return spot{}, err
 	}
@@ -138,20 +168,26 @@ func (c *containers) joinNetwork(ctx context.Context, a Attachment, container st
 		return spot{}, api.NotFound("network %s not found", a.Network)
 	}
 	if !u.synced {
-		if err := errors.Join(c.sync(a.Network, c.main.device().mtu), c.syncRules()); err != nil {
+		if err := errors.Join(c.sync(a.Network, c.main.device().mtu), c.syncRulesAndIPv6()); err != nil {
 			u.synced = false // the next container tries again
 			return spot{}, api.Internal("make network %s: %w", u.description().Name, err)
 		}
 	}
-	return u.spot(address, a), nil
+	to := u.spot(a)
+	switch {
+	case to.parent == nil:
+		// A route that leads nowhere would have programs wait before they try IPv4.
+		to.IPv6.Route = to.IPv6.Route && c.forwarding.CanIPv6()
+	case to.parent.Driver == "ipvlan" && a.MAC != nil:
+		return spot{}, api.InvalidArgument("ipvlan interfaces do not support custom mac address assignment")
+	}
+	return to, nil
 }
 
 // plugIn connects a container's link with a network.
 func (c *containers) plugIn(v links.Veth, to spot, rec *record) error {
-	e := endpoint{
-		ID: links.RandomID(32), Network: to.network, Link: v.Name, Inside: v.Inside(), Internal: to.internal,
-		Address: to.Address, Gateway: to.Gateway, MAC: to.MAC.String(),
-	}
+	e := to.endpoint()
+	e.Link, e.Inside = v.Name, v.Inside()
 	to.Route = !to.internal && rec.exit() < 0
 	rec.Endpoints = append(rec.Endpoints, e)
 	if err := v.Connect(c.nl, to.Plug); err != nil {
@@ -159,6 +195,9 @@ func (c *containers) plugIn(v links.Veth, to spot, rec *record) error {
 	}
 	if to.network != "" {
 		c.warn("hosts may look for a container where it was before", links.Announce(c.nl, v.Name, c.pool.Path(rec.Netns), to.Address))
+	}
+	if err := links.ConnectIPv6(c.pool.Path(rec.Netns), e.Inside, to.Plug); err != nil {
+		return api.Internal("make container network: %w", err)
 	}
 	return nil
 }
@@ -169,6 +208,9 @@ func (c *containers) extend(ctx context.Context, a Attachment, rec *record) erro
 	if err != nil {
 		return err
 	}
+	if to.parent != nil {
+		return c.plugOnParent(to, rec)
+	}
 	ns, err := os.Open(c.pool.Path(rec.Netns))
 	if err != nil {
 		return fmt.Errorf("open the container's network: %w", err)
@@ -177,7 +219,7 @@ func (c *containers) extend(ctx context.Context, a Attachment, rec *record) erro
 	return namespace.In(ns, func() error {
 		v, err := c.pool.NewVeth(c.nl, ns, rec.freeLink(), to.MTU)
 		if err != nil {
-			c.main.leave(endpoint{Network: to.network, Address: to.Address})
+			c.main.leave(to.endpoint())
 			return err
 		}
 		defer v.Close()
@@ -233,7 +275,7 @@ func (c *containers) Detach(ctx context.Context, containerID, network string) er
 func (c *containers) detach(rec record, i int) error {
 	gone, exit := rec.Endpoints[i], rec.exit()
 	rec.Endpoints = slices.Delete(slices.Clone(rec.Endpoints), i, i+1)
-	if err := links.Delete(c.nl, gone.Link); err != nil {
+	if err := c.unplug(rec, gone); err != nil {
 		return err
 	}
 	if err := c.records.enter(rec); err != nil {
@@ -351,7 +393,7 @@ func (c *containers) disconnect(id string) error {
 	if !ok {
 		return nil
 	}
-	if err := c.pool.Dissolve(rec.Netns, rec.links()...); err != nil {
+	if err := c.dissolve(rec); err != nil {
 		return api.Internal("disconnect container %s: %w", id, err)
 	}
 	if err := c.withdraw(id); err != nil {
@@ -390,6 +432,9 @@ func (c *containers) repairLinks() {
 }
 
 func (c *containers) repairLink(r record, e endpoint) error {
+	if !e.bridged() {
+		return nil // the host has no end of it
+	}
 	n := c.segment(e.Network)
 	if n == nil || n.device().index == 0 {
 		return fmt.Errorf("network %s isn't there", e.Network)
@@ -419,7 +464,11 @@ func (c *containers) repairLink(r record, e endpoint) error {
 			return err
 		}
 		defer v.Close()
-		return v.Connect(c.nl, to)
+		if err := v.Connect(c.nl, to); err != nil {
+			return err
+		}
+		to.IPv6 = e.IPv6
+		return links.ConnectIPv6(ns.Name(), e.inside(), to)
 	})
 }
 
@@ -437,12 +486,15 @@ func (c *containers) sandbox(rec record) Sandbox {
 	s := Sandbox{ID: rec.ID, NetnsPath: c.pool.Path(rec.Netns), Ports: rec.publishes(), Outside: rec.exit() >= 0}
 	for _, e := range rec.Endpoints {
 		mac, _ := net.ParseMAC(e.MAC) // checked when it was read
-		s.Endpoints = append(s.Endpoints, Endpoint{ID: e.ID, NetworkID: cmp.Or(e.Network, c.main.id), Address: e.Address, Gateway: e.Gateway, MAC: mac})
+		s.Endpoints = append(s.Endpoints, Endpoint{
+			ID: e.ID, NetworkID: cmp.Or(e.Network, c.main.id), MAC: mac,
+			Address: e.Address, Gateway: e.Gateway, Address6: e.IPv6.Address, Gateway6: e.IPv6.Gateway,
+		})
 	}
-	if len(s.Endpoints) > 0 {
+	if first := slices.IndexFunc(rec.Endpoints, endpoint.bridged); first >= 0 { // only bridges lead to the resolver
 		if s.DNS = slices.Clone(c.cfg.DNS); len(s.DNS) == 0 {
 			// Who asks from an internal network is told of its containers only.
-			s.DNS = append(s.DNS, s.Endpoints[max(0, rec.exit())].Gateway)
+			s.DNS = append(s.DNS, s.Endpoints[max(first, rec.exit())].Gateway)
 		}
 	}
 	return s

@@ -3,7 +3,8 @@
 // On the host there is one bridge with the gateway's address, one nftables table
 // (inet shoal-SCOPE) and, once the node has peers, one VXLAN device. A container
 // has a network namespace, pinned by a bind mount, with one veth pair to the bridge.
-// Each user-defined network with containers here has a bridge and a VXLAN device of its own.
+// Each user-defined network with containers here has a bridge and a VXLAN device of its own,
+// except macvlan and ipvlan networks: their containers have links on a parent link of the host.
 //
 // A network is a segment: slice is the default one, userNetwork one that the cluster described. fabric is
 // what all of them share: rules, ports, namespaces, the way to other hosts. containers plugs containers
@@ -26,6 +27,7 @@
 //	endpoints/ID.json   one per container: what Connect made (see record)
 //	subnet.json         this node's slice, as the cluster leased it
 //	ipam.json           where the search for the next free address starts
+//	forwarding6.json    the host's links that forward IPv6 only for containers
 //	overlay.json        the last routes, forwards and user-defined networks, so that a
 //	                    new agent replaces the rules of the one before without a gap
 //

@@ -3,6 +3,7 @@ package network
 import (
 	"errors"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -44,8 +45,17 @@ func (b bridge) plug(address netip.Prefix, gateway netip.Addr, mac net.HardwareA
 // spot is a container's place in a network.
 type spot struct {
 	links.Plug
-	network  string // the ID of a user-defined one
-	internal bool   // it leads nowhere else
+	network  string        // the ID of a user-defined one
+	internal bool          // it leads nowhere else
+	parent   *links.Parent // instead of a bridge
+}
+
+// endpoint is the record of the place, without its link.
+func (s spot) endpoint() endpoint {
+	return endpoint{
+		ID: links.RandomID(32), Network: s.network, Internal: s.internal,
+		Address: s.Address, Gateway: s.Gateway, IPv6: s.IPv6, MAC: s.MAC.String(),
+	}
 }
 
 // wiring is what networks make their devices with.
@@ -82,6 +92,8 @@ type fabric struct {
 	table      *rules.Table
 	forwarding forwarding.Forwarding
 	firewall   *forwarding.Firewall
+	firewall6  *forwarding.Firewall
+	uplinks6   []int // see rules.Frame
 
 	mu      sync.Mutex
 	told    told
@@ -170,7 +182,7 @@ func (f *fabric) sync(network string, mtu int) error {
 		for _, e := range r.Endpoints {
 			if e.Network == network {
 				// One that fails still learns from the host which packets are too big.
-				f.warn("container keeps its MTU", links.SetMTU(f.nl, e.Link, f.pool.Path(r.Netns), e.inside(), mtu))
+				f.warn("container keeps its MTU", links.SetMTU(f.nl, e.Link, f.pool.Path(r.Netns), e.inside(), n.device().mtu))
 			}
 		}
 	}
@@ -228,7 +240,8 @@ func (f *fabric) rules() rules.Desired {
 	told, router, bridges := f.told, f.router, f.bridges
 	f.mu.Unlock()
 	d := rules.Desired{Ports: to, Bridges: bridges, Frame: rules.Frame{
-		Bridge: f.scope.Bridge(), VXLAN: f.scope.VXLAN(), Users: f.scope.Bridges(),
+		Bridge: f.scope.Bridge(), VXLAN: f.scope.VXLAN(), Users: f.scope.Bridges(), Veths: f.scope.Veths() + "*",
+		Subnets6: f.subnets6(), Uplinks6: f.uplinks6,
 		Slice: l.Subnet, Cluster: l.Cluster, Host: f.cfg.Host, Under: f.cfg.Under, Router: router, Own: f.cfg.own(),
 		Overlay: told.On, Clients: told.On && f.cfg.KeepsClients, VNI: f.cfg.VNI, VXLANPort: f.cfg.VXLANPort,
 	}}
@@ -295,8 +308,33 @@ func (f *fabric) syncForwarding() error {
 	f.mu.Lock()
 	f.router, f.bridges = router, bridges
 	f.mu.Unlock()
-	if err := f.syncRules(); err != nil { // before anything is forwarded
+	if err := f.syncRulesAndIPv6(); err != nil { // before anything is forwarded
 		return err
 	}
 	return f.forwarding.Start()
+}
+
+// subnets6 are the IPv6 subnets of this host's bridges, by their indexes.
+func (f *fabric) subnets6() map[int]netip.Prefix {
+	all := map[int]netip.Prefix{}
+	for _, u := range f.users.list() {
+		if index, subnet := u.device().index, u.description().Subnet6; index != 0 && subnet.IsValid() {
+			all[index] = subnet
+		}
+	}
+	return all
+}
+
+// syncRulesAndIPv6 is syncRules after bridges or the host's links may have changed. The host forwards IPv6
+// for containers as long as one of its bridges has it. Caller holds kernel.
+func (f *fabric) syncRulesAndIPv6() error {
+	bridges := slices.Collect(maps.Keys(f.subnets6()))
+	err := f.forwarding.SyncIPv6(f.nl, bridges, func(uplinks []int) error {
+		f.uplinks6 = uplinks
+		return f.syncRules()
+	})
+	if err == nil && len(bridges) > 0 {
+		f.warn("the host's firewall may stop containers' IPv6 traffic", f.firewall6.Open(f.nl))
+	}
+	return err
 }

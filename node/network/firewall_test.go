@@ -19,13 +19,18 @@ import (
 // iptables gives a host a FORWARD chain that drops by default, as dockerd and many hosts do.
 func (h *testHost) iptables(t *testing.T, rules ...[]expr.Any) {
 	t.Helper()
+	h.dropForwarded(t, nftables.TableFamilyIPv4, rules...)
+}
+
+func (h *testHost) dropForwarded(t *testing.T, family nftables.TableFamily, rules ...[]expr.Any) {
+	t.Helper()
 	require.NoError(t, namespace.In(h.ns, func() error {
 		c, err := nftables.New()
 		if err != nil {
 			return err
 		}
 		drop := nftables.ChainPolicyDrop
-		table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "filter"})
+		table := c.AddTable(&nftables.Table{Family: family, Name: "filter"})
 		chain := c.AddChain(&nftables.Chain{Table: table, Name: "FORWARD", Type: nftables.ChainTypeFilter,
 			Hooknum: nftables.ChainHookForward, Priority: nftables.ChainPriorityFilter, Policy: &drop})
 		for _, r := range rules {

@@ -9,6 +9,8 @@ import (
 	"regexp"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/shoal-engine/shoal/api"
 	"github.com/shoal-engine/shoal/node/network/forwarding"
 	"github.com/shoal-engine/shoal/node/network/links"
@@ -123,7 +125,8 @@ func New(cfg Config) (*Host, error) {
 		pool:       links.NewPool(cfg.RunDir, scope, cfg.Logger),
 		table:      rules.New(ns, "shoal-"+cfg.Scope),
 		forwarding: forwarding.New(ns, files, scope.Bridge()),
-		firewall:   forwarding.NewFirewall(ns, scope, cfg.Logger),
+		firewall:   forwarding.NewFirewall(ns, scope, unix.AF_INET, cfg.Logger),
+		firewall6:  forwarding.NewFirewall(ns, scope, unix.AF_INET6, cfg.Logger),
 	}}}
 	h.main.records = &h.records
 	h.ports = ports.New(ns, cfg.own(), h.records.publishing, cfg.Logger)

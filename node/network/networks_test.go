@@ -531,3 +531,15 @@ func sendFrom(first net.HardwareAddr, n int) error {
 	}
 	return nil
 }
+
+// A network's option lowers the MTU, but never raises it above what the overlay carries.
+func TestNetworkMTU(t *testing.T) {
+	_, _, _, n1, n2 := twoNodes(t)
+	small, big := testNetwork(1, "", map[string]byte{"a": 2}), testNetwork(2, "", map[string]byte{"a": 2})
+	small.MTU, big.MTU = 1300, 9000
+	setNetworks(t, n1, small, big)
+	a := in(t, n1, "a", nil, small.ID, big.ID)
+	join2(t, n1, n2)
+	require.Contains(t, ipIn(t, a.NetnsPath, "link show eth0"), "mtu 1300")
+	require.Contains(t, ipIn(t, a.NetnsPath, "link show eth1"), "mtu 1450")
+}

@@ -40,6 +40,9 @@ type endpoint struct {
 	Address  netip.Prefix `json:"address"`
 	Gateway  netip.Addr   `json:"gateway"`
 	MAC      string       `json:"mac"`
+	IPv6     links.IPv6   `json:"ipv6,omitzero"`
+	// Parent is the host's link in a macvlan or ipvlan network. There is no Link then.
+	Parent string `json:"parent,omitempty"`
 }
 
 type recordPublish struct {
@@ -56,14 +59,16 @@ var fileName = regexp.MustCompile(`^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}$`)
 func (r record) links() []string {
 	var names []string
 	for _, e := range r.Endpoints {
-		names = append(names, e.Link)
+		if e.bridged() {
+			names = append(names, e.Link)
+		}
 	}
 	return names
 }
 
-// exit is the endpoint that leads elsewhere, and that published ports lead to; -1 if none does.
+// exit is the endpoint that leads elsewhere through the host, and that published ports lead to; -1 if none does.
 func (r record) exit() int {
-	return slices.IndexFunc(r.Endpoints, func(e endpoint) bool { return !e.Internal })
+	return slices.IndexFunc(r.Endpoints, func(e endpoint) bool { return !e.Internal && e.bridged() })
 }
 
 // freeLink is a name for one more link in the container's namespace.
@@ -140,6 +145,9 @@ func upgraded(b []byte) record {
 // inside is the name of the link in the container's namespace.
 func (e endpoint) inside() string { return cmp.Or(e.Inside, links.Inside) }
 
+// bridged says whether the link leads to a bridge of the host.
+func (e endpoint) bridged() bool { return e.Parent == "" }
+
 func (e endpoint) check() error {
 	if err := ipam.Check(e.Address.Masked()); err != nil {
 		return err
@@ -150,7 +158,7 @@ func (e endpoint) check() error {
 	if _, err := net.ParseMAC(e.MAC); err != nil {
 		return err
 	}
-	for _, link := range []string{e.Link, e.inside()} {
+	for _, link := range []string{cmp.Or(e.Link, e.Parent), e.inside()} {
 		if !fileName.MatchString(link) || len(link) > links.MaxName {
 			return fmt.Errorf("%q is not a link's name", link)
 		}

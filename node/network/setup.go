@@ -165,7 +165,8 @@ func (h *Host) Teardown(ctx context.Context) error {
 	defer h.kernel.Unlock()
 	h.clean()
 	h.users.set(nil, func(string) bool { return false })
-	err = errors.Join(h.firewall.Close(), h.forwarding.Stop(), overlay.DropClients(h.nl), h.table.Remove(), h.cleanNetworks(),
+	err = errors.Join(h.firewall.Close(), h.firewall6.Close(), h.forwarding.Stop(), h.forwarding.StopIPv6(h.nl),
+		overlay.DropClients(h.nl), h.table.Remove(), h.cleanNetworks(),
 		links.Delete(h.nl, h.scope.VXLAN()), links.Delete(h.nl, h.scope.Bridge()))
 	if err != nil && lacking(Probe()) == nil { // else nothing of it was ever made
 		errs = append(errs, err)

@@ -166,7 +166,7 @@ func (s *slice) sync(w wiring) error {
 			addrs = append(addrs, p)
 		}
 	}
-	br, err := links.EnsureBridge(w.nl, name, links.StableMAC(name), w.mtu, addrs)
+	br, err := links.EnsureBridge(w.nl, name, links.StableMAC(name), w.mtu, addrs, netip.Prefix{})
 	if err != nil {
 		return err
 	}

@@ -124,12 +124,19 @@ func (w testWriter) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
+func tcpFor(addr string) string {
+	if addr[0] == '[' {
+		return "tcp6"
+	}
+	return "tcp4"
+}
+
 // serve answers on a TCP port of a namespace with the client's address.
 func serve(t testing.TB, netns, addr string) net.Listener {
 	t.Helper()
 	var l net.Listener
 	require.NoError(t, namespace.At(netns, func() (err error) {
-		l, err = net.Listen("tcp4", addr)
+		l, err = net.Listen(tcpFor(addr), addr)
 		return err
 	}))
 	t.Cleanup(func() { l.Close() })
@@ -152,7 +159,7 @@ func serve(t testing.TB, netns, addr string) net.Listener {
 func ask(netns, addr string) (string, error) {
 	var b []byte
 	err := namespace.At(netns, func() error {
-		c, err := net.DialTimeout("tcp4", addr, 2*time.Second)
+		c, err := net.DialTimeout(tcpFor(addr), addr, 2*time.Second)
 		if err != nil {
 			return err
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shoal-engine/shoal/api"
 	"github.com/shoal-engine/shoal/node/network/links"
+	"github.com/shoal-engine/shoal/node/network/namespace"
 	"github.com/shoal-engine/shoal/node/network/overlay"
 	"github.com/shoal-engine/shoal/node/network/statefile"
 )
@@ -87,21 +88,19 @@ func (h *Host) SetRoutes(ctx context.Context, routes []Route) error {
 	return nil
 }
 
-// Routed are the subnets that this host has routes to.
-func (h *Host) Routed() []netip.Prefix {
-	h.kernel.Lock()
-	defer h.kernel.Unlock()
-	if h.nl == nil {
-		return nil
-	}
-	routes, err := h.nl.RouteList(nil, unix.AF_INET)
-	h.warn("the host's routes can't be read; a new network may hide one", err)
-	var all []netip.Prefix
-	for _, r := range routes {
-		if p := links.ToPrefix(r.Dst); p.Bits() > 0 {
-			all = append(all, p)
+// Routed are the subnets that this host has routes to, in any table. With ipv6 it adds the host's IPv6
+// routes, addresses and routers, but not those of containers' networks.
+func (h *Host) Routed(ipv6 bool) (all []netip.Prefix) {
+	err := h.ns.Do(func() error {
+		nl, err := namespace.Netlink(unix.NETLINK_ROUTE) // h.nl may be busy for long
+		if err != nil {
+			return err
 		}
-	}
+		defer nl.Close()
+		all, err = links.Routed(nl, ipv6)
+		return err
+	})
+	h.warn("the host's routes can't be read; a new network may hide one", err)
 	return all
 }
 
@@ -177,7 +176,7 @@ func (h *Host) SetNetworks(ctx context.Context, networks []Network) error {
 		err = errors.Join(err, h.sync(id, h.main.device().mtu))
 	}
 	if gone {
-		err = errors.Join(err, h.syncRules(), h.cleanNetworks())
+		err = errors.Join(err, h.cleanNetworks(), h.syncRulesAndIPv6())
 	}
 	return err
 }

@@ -16,9 +16,10 @@ type Request struct {
 
 // Attachment asks for a container's part in one network.
 type Attachment struct {
-	Network string           // its ID; empty is the default network
-	Address netip.Addr       // the address it shall have there, if valid
-	MAC     net.HardwareAddr // a fixed hardware address, if set
+	Network  string           // its ID; empty is the default network
+	Address  netip.Addr       // the address it shall have there, if valid
+	Address6 netip.Addr       // likewise, in a network with IPv6
+	MAC      net.HardwareAddr // a fixed hardware address, if set
 	// LinkLocal are IPv4 addresses that it has besides, in 169.254.0.0/16.
 	LinkLocal []netip.Addr
 }
@@ -44,6 +45,8 @@ type Endpoint struct {
 	ID, NetworkID string
 	Address       netip.Prefix
 	Gateway       netip.Addr
+	Address6      netip.Prefix // invalid in a network without IPv6
+	Gateway6      netip.Addr
 	MAC           net.HardwareAddr
 }
 

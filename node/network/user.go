@@ -27,6 +27,13 @@ type Network struct {
 	Peers    []netip.Addr // other hosts with containers of it
 	// Addresses are those of this host's containers, by container ID.
 	Addresses map[string]netip.Addr
+	// The same for IPv6, if Subnet6 is valid.
+	Subnet6    netip.Prefix          `json:",omitzero"`
+	Gateway6   netip.Addr            `json:",omitzero"`
+	Addresses6 map[string]netip.Addr `json:",omitempty"`
+	MTU        int                   `json:",omitempty"` // an upper limit in bytes; 0: none
+	// Parent is set for a macvlan or ipvlan network, which has neither bridge nor VXLAN.
+	Parent *links.Parent `json:",omitempty"`
 }
 
 func (n Network) check() error {
@@ -36,7 +43,20 @@ func (n Network) check() error {
 	if n.VNI < overlay.FirstVNI || n.VNI >= overlay.FirstVNI+overlay.VNIs || !n.Subnet.Contains(n.Gateway) {
 		return api.InvalidArgument("network %s: number %d or gateway %s is out of range", n.Name, n.VNI, n.Gateway)
 	}
+	if n.Subnet6.IsValid() && (!n.Gateway6.Is6() || !n.Subnet6.Contains(n.Gateway6)) {
+		return api.InvalidArgument("network %s: gateway %s is out of range", n.Name, n.Gateway6)
+	}
 	return nil
+}
+
+// grants says whether a container has its addresses here, and those that it wants. It returns
+// the attachment with them.
+func (n Network) grants(container string, a Attachment) (Attachment, bool) {
+	fits := func(has, want netip.Addr) bool { return has.IsValid() && (has == want || !want.IsValid()) }
+	v4, v6 := n.Addresses[container], n.Addresses6[container]
+	ok := fits(v4, a.Address) && (!n.Subnet6.IsValid() || fits(v6, a.Address6))
+	a.Address, a.Address6 = v4, v6
+	return a, ok
 }
 
 // userNetwork is a user-defined network as this host has it.
@@ -82,8 +102,15 @@ func (u *userNetwork) sync(w wiring) error {
 }
 
 func (u *userNetwork) makeDevices(n Network, w wiring) error {
+	if n.Parent != nil {
+		return nil
+	}
+	if n.MTU > 0 {
+		w.mtu = min(w.mtu, n.MTU)
+	}
 	// All hosts' bridges have the gateway's address, so they have one hardware address, too.
-	l, err := links.EnsureBridge(w.nl, w.scope.BridgeOf(n.VNI), links.StableMAC(fmt.Sprint(n.VNI)), w.mtu, []netip.Prefix{netip.PrefixFrom(n.Gateway, n.Subnet.Bits())})
+	l, err := links.EnsureBridge(w.nl, w.scope.BridgeOf(n.VNI), links.StableMAC(fmt.Sprint(n.VNI)), w.mtu,
+		[]netip.Prefix{netip.PrefixFrom(n.Gateway, n.Subnet.Bits())}, netip.PrefixFrom(n.Gateway6, n.Subnet6.Bits()))
 	if err != nil {
 		return err
 	}
@@ -97,11 +124,18 @@ func (u *userNetwork) makeDevices(n Network, w wiring) error {
 }
 
 // spot is where a container is plugged in, once the devices are there.
-func (u *userNetwork) spot(address netip.Addr, a Attachment) spot {
+func (u *userNetwork) spot(a Attachment) spot {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	n := u.said
-	return spot{network: n.ID, internal: n.Internal, Plug: u.bridge.plug(netip.PrefixFrom(address, n.Subnet.Bits()), n.Gateway, a.MAC)}
+	to := spot{network: n.ID, internal: n.Internal, parent: n.Parent, Plug: u.bridge.plug(netip.PrefixFrom(a.Address, n.Subnet.Bits()), n.Gateway, a.MAC)}
+	if n.Subnet6.IsValid() {
+		to.IPv6 = links.IPv6{Address: netip.PrefixFrom(a.Address6, n.Subnet6.Bits()), Gateway: n.Gateway6, Route: !n.Internal}
+	}
+	if n.Parent != nil {
+		to.MTU = n.MTU
+	}
+	return to
 }
 
 // userNetworks are those that the cluster told of, and those that containers here are still in.
@@ -159,29 +193,28 @@ func (us *userNetworks) list() []*userNetwork {
 // cluster has given it one before the start.
 const addressLimit = 5 * time.Second
 
-// await waits until a container has an address in a network: the wanted one, or any if that is
-// invalid.
-func (us *userNetworks) await(ctx context.Context, network, container string, want netip.Addr) (netip.Addr, error) {
+// await waits until a container has its addresses in a network, and returns the attachment with them.
+func (us *userNetworks) await(ctx context.Context, container string, a Attachment) (Attachment, error) {
 	limit := time.NewTimer(addressLimit)
 	defer limit.Stop()
 	for {
 		us.mu.Lock()
-		u, told := us.byID[network], us.told
+		u, told := us.byID[a.Network], us.told
 		us.mu.Unlock()
 		if u != nil {
-			if has := u.description().Addresses[container]; has.IsValid() && (has == want || !want.IsValid()) {
+			if has, ok := u.description().grants(container, a); ok {
 				return has, nil
 			}
 		}
 		select {
 		case <-told:
 		case <-ctx.Done():
-			return netip.Addr{}, ctx.Err()
+			return a, ctx.Err()
 		case <-limit.C:
 			if u == nil {
-				return netip.Addr{}, api.NotFound("network %s not found", network)
+				return a, api.NotFound("network %s not found", a.Network)
 			}
-			return netip.Addr{}, api.Unavailable("the cluster has given the container no address in network %s: start it again once a majority of its voters is reachable", u.description().Name)
+			return a, api.Unavailable("the cluster has given the container no address in network %s: start it again once a majority of its voters is reachable", u.description().Name)
 		}
 	}
 }

@@ -13,13 +13,13 @@ import (
 type claims struct{ agent *Agent }
 
 // ClaimAddresses implements node.Claims.
-func (c claims) ClaimAddresses(ctx context.Context, container string, in []network.Attachment) (map[string]netip.Addr, error) {
+func (c claims) ClaimAddresses(ctx context.Context, container string, in []network.Attachment) (map[string][]netip.Addr, error) {
 	if err := c.agent.awaitCluster(ctx); err != nil {
 		return nil, err
 	}
-	joins := make([]catalog.Join, len(in))
-	for i, n := range in {
-		joins[i] = catalog.Join{NetworkID: n.Network, Address: n.Address}
+	var joins []catalog.Join
+	for _, n := range in {
+		joins = append(joins, catalog.Joins(n.Network, n.Address, n.Address6)...)
 	}
 	return c.agent.cluster.ClaimAddresses(ctx, container, joins)
 }

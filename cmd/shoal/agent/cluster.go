@@ -54,7 +54,7 @@ func (a *Agent) buildCluster() (err error) {
 		Dir: a.cfg.Data, Self: a.self(), Subnet: pool, Remote: a.remoteAddress(), Logger: a.log,
 		Wire: a.control, Bulk: bulkWire{a.bulk, a.limits}, Members: a.gossip,
 		Local: peer{a.node, a.callHandler(a.node), nil}, Peer: a.peerEngines(), Volumes: volumes{a.node}, Containers: containers{a.node}, PackFiles: hostfiles.Pack,
-		HostUp: hostUp, TakenPorts: a.takenPorts, Routed: a.network.Routed, Tell: a.node.Tell, OnChange: a.changed,
+		HostUp: hostUp, TakenPorts: a.takenPorts, Routed: a.network.Routed, CheckParent: a.network.CheckParent, Tell: a.node.Tell, OnChange: a.changed,
 	})
 	a.front = newFront(a.clusterHandler(), a.cluster.Reader())
 	a.policy = access.New(func() catalog.View { return a.cluster.Reader().View() }, a.images)

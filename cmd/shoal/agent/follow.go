@@ -13,6 +13,7 @@ import (
 
 	mobynet "github.com/moby/moby/api/types/network"
 
+	"github.com/shoal-engine/shoal/api/listing"
 	"github.com/shoal-engine/shoal/cluster/catalog"
 	"github.com/shoal-engine/shoal/discovery"
 	"github.com/shoal-engine/shoal/node/network"
@@ -107,12 +108,15 @@ func hostFrom(own, n catalog.Node) netip.Addr {
 // networksFor are the user-defined networks as one node needs them.
 func networksFor(v catalog.View, self string) []network.Network {
 	var all []network.Network
-	at := map[string]int{}
+	at, six := map[string]int{}, catalog.Networks6(v)
 	for _, n := range catalog.Networks(v) {
 		at[n.ID] = len(all)
-		all = append(all, network.Network{
-			ID: n.ID, Name: n.Name, VNI: n.VNI, Subnet: n.Subnet, Gateway: n.Gateway, Internal: n.Internal, Addresses: map[string]netip.Addr{},
-		})
+		all = append(all, describe(n, six[n.ID]))
+	}
+	for _, a := range catalog.Attachments6(v) {
+		if a.NodeID == self && a.Address.IsValid() {
+			all[at[a.NetworkID]].Addresses6[a.ContainerID] = a.Address
+		}
 	}
 	own, _ := v.Node(self)
 	for _, a := range catalog.Attachments(v) {
@@ -132,6 +136,20 @@ func networksFor(v catalog.View, self string) []network.Network {
 		slices.SortFunc(n.Peers, netip.Addr.Compare)
 	}
 	return all
+}
+
+// describe is a network without its containers. six is zero if it has no IPv6.
+func describe(n, six catalog.Network) network.Network {
+	out := network.Network{
+		ID: n.ID, Name: n.Name, VNI: n.VNI, Internal: n.Internal,
+		Subnet: n.Subnet, Gateway: n.Gateway, Addresses: map[string]netip.Addr{},
+		Subnet6: six.Subnet, Gateway6: six.Gateway, Addresses6: map[string]netip.Addr{},
+	}
+	out.MTU, _ = listing.MTU(n.Options, six.Subnet.IsValid()) // older versions took any value, to no effect
+	if n.OnParent() {
+		out.Parent = network.ParentOf(n.Driver, n.Options)
+	}
+	return out
 }
 
 // addrPorts reads the TCP addresses that a node listens at, as "ip:port" or as

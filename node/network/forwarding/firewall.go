@@ -24,16 +24,17 @@ import (
 // Firewall is the host's own, as far as containers are concerned. Not safe for concurrent use, but for
 // Watch.
 type Firewall struct {
-	ns    namespace.Namespace
-	scope links.Scope
-	log   *slog.Logger
-	ways  []string        // by which iptables lets containers out; nil: unknown
-	named map[string]bool // firewalls that the log has named
+	ns     namespace.Namespace
+	scope  links.Scope
+	family nftables.TableFamily // of IPv4 or IPv6; the numbers are those of address families
+	log    *slog.Logger
+	ways   []string        // by which iptables lets containers out; nil: unknown
+	named  map[string]bool // firewalls that the log has named
 }
 
-// NewFirewall changes nothing yet.
-func NewFirewall(ns namespace.Namespace, scope links.Scope, log *slog.Logger) *Firewall {
-	return &Firewall{ns: ns, scope: scope, log: log, named: map[string]bool{}}
+// NewFirewall changes nothing yet. family is unix.AF_INET for iptables, unix.AF_INET6 for ip6tables.
+func NewFirewall(ns namespace.Namespace, scope links.Scope, family byte, log *slog.Logger) *Firewall {
+	return &Firewall{ns: ns, scope: scope, family: nftables.TableFamily(family), log: log, named: map[string]bool{}}
 }
 
 // Open lets container traffic pass a FORWARD chain of iptables that drops by
@@ -43,7 +44,7 @@ func NewFirewall(ns namespace.Namespace, scope links.Scope, log *slog.Logger) *F
 // named in the log, once.
 func (f *Firewall) Open(nl *netlink.Handle) error {
 	err := f.inIptables(func(c *nftables.Conn, forward *nftables.Chain, rules []*nftables.Rule) error {
-		if !dropsForwarded(forward) {
+		if !f.dropsForwarded(forward) {
 			return nil
 		}
 		ways, err := f.waysOut(nl)
@@ -106,11 +107,11 @@ func (f *Firewall) inIptables(change func(*nftables.Conn, *nftables.Chain, []*nf
 		if err != nil {
 			return err
 		}
-		chains, err := c.ListChainsOfTableFamily(nftables.TableFamilyIPv4)
+		chains, err := c.ListChainsOfTableFamily(f.family)
 		if err != nil {
 			return err
 		}
-		i := slices.IndexFunc(chains, ofIptables)
+		i := slices.IndexFunc(chains, f.ofIptables)
 		if i < 0 {
 			return nil
 		}
@@ -174,11 +175,11 @@ func ofChain(m syscall.NetlinkMessage) bool {
 // waysOut are the links by which containers reach the outside. A bridge that leads to no gateway
 // is another engine's: behind it are its containers, which publish what is for others.
 func (f *Firewall) waysOut(nl *netlink.Handle) ([]string, error) {
-	addrs, err := nl.AddrList(nil, unix.AF_INET)
+	addrs, err := nl.AddrList(nil, int(f.family))
 	if err != nil {
 		return nil, fmt.Errorf("list addresses: %w", err)
 	}
-	routes, err := nl.RouteListFiltered(unix.AF_INET, &netlink.Route{}, netlink.RT_FILTER_TABLE)
+	routes, err := nl.RouteListFiltered(int(f.family), &netlink.Route{}, netlink.RT_FILTER_TABLE)
 	if err != nil {
 		return nil, fmt.Errorf("list routes: %w", err)
 	}
@@ -191,6 +192,9 @@ func (f *Firewall) waysOut(nl *netlink.Handle) ([]string, error) {
 	}
 	var ways []string
 	for _, a := range addrs {
+		if a.IP.To4() == nil && a.IP.IsLinkLocalUnicast() && !gateway[a.LinkIndex] {
+			continue // every link has one
+		}
 		l, err := nl.LinkByIndex(a.LinkIndex)
 		if links.NotFound(err) {
 			continue
@@ -226,13 +230,17 @@ func (f *Firewall) nameOthers() error {
 			return fmt.Errorf("list nftables chains: %w", err)
 		}
 		for _, ch := range chains {
-			if dropsForwarded(ch) && !ofIptables(ch) {
+			if f.dropsForwarded(ch) && !f.ofIptables(ch) {
 				name("a firewall drops forwarded packets by default; it has to let containers pass", ch.Table.Name, ch.Name)
 			}
 		}
-		legacy, err := os.ReadFile("/proc/thread-self/net/ip_tables_names")
+		ip := "ip"
+		if f.family == nftables.TableFamilyIPv6 {
+			ip = "ip6"
+		}
+		legacy, err := os.ReadFile("/proc/thread-self/net/" + ip + "_tables_names")
 		if err == nil && slices.Contains(strings.Fields(string(legacy)), "filter") {
-			name("iptables-legacy may drop forwarded packets; it has to let containers pass", "filter", "FORWARD")
+			name(ip+"tables-legacy may drop forwarded packets; it has to let containers pass", "filter", "FORWARD")
 		}
 		return nil
 	})
@@ -286,14 +294,14 @@ func acceptVia(in, out string) []expr.Any {
 	return append(es, &expr.Counter{}, &expr.Verdict{Kind: expr.VerdictAccept})
 }
 
-func dropsForwarded(c *nftables.Chain) bool {
+func (f *Firewall) dropsForwarded(c *nftables.Chain) bool {
 	return c.Hooknum != nil && *c.Hooknum == *nftables.ChainHookForward && c.Policy != nil && *c.Policy == nftables.ChainPolicyDrop &&
-		(c.Table.Family == nftables.TableFamilyIPv4 || c.Table.Family == nftables.TableFamilyINet)
+		(c.Table.Family == f.family || c.Table.Family == nftables.TableFamilyINet)
 }
 
 // ofIptables tells the chain that iptables' nft variant keeps its FORWARD rules in.
-func ofIptables(c *nftables.Chain) bool {
-	return c.Table.Family == nftables.TableFamilyIPv4 && c.Table.Name == "filter" && c.Name == "FORWARD"
+func (f *Firewall) ofIptables(c *nftables.Chain) bool {
+	return c.Table.Family == f.family && c.Table.Name == "filter" && c.Name == "FORWARD"
 }
 
 // iptablesName is a link's name as iptables compares it: with the zero that ends it, unless it

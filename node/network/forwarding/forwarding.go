@@ -91,9 +91,9 @@ func (f Forwarding) Stop() error {
 // host is a router. They are written down before that, as the kernel doesn't tell whose wish a
 // setting is. It is called on a thread in the host's namespace.
 func (f Forwarding) before() ([]string, error) {
-	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	boot, err := bootID()
 	if err != nil {
-		return nil, fmt.Errorf("tell this boot from others: %w", err)
+		return nil, err
 	}
 	links, err := configurable()
 	if err != nil {
@@ -101,13 +101,13 @@ func (f Forwarding) before() ([]string, error) {
 	}
 	links = slices.DeleteFunc(links, func(link string) bool { return !namespace.IsOn(of(link)) })
 	known := statefile.Read[before](f.files, file)
-	if known.Boot == string(boot) && len(links) > 0 { // with none, somebody has turned all off since
+	if known.Boot == boot && len(links) > 0 { // with none, somebody has turned all off since
 		return known.Links, nil
 	}
 	if namespace.IsOn(of(linksToCome)) || namespace.IsOn(of(f.bridge)) {
 		links = nil // by another agent, or by one whose state is lost
 	}
-	return links, f.files.WriteSynced(file, before{Boot: string(boot), Links: links})
+	return links, f.files.WriteSynced(file, before{Boot: boot, Links: links})
 }
 
 // set says which links the kernel forwards packets of. It is
@@ -143,4 +143,12 @@ func configurable() ([]string, error) {
 		}
 	}
 	return links, nil
+}
+
+func bootID() (string, error) {
+	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	if err != nil {
+		return "", fmt.Errorf("tell this boot from others: %w", err)
+	}
+	return string(boot), nil
 }

@@ -12,8 +12,9 @@ import (
 	"github.com/shoal-engine/shoal/node/network/namespace"
 )
 
-// EnsureBridge makes the bridge or adopts it, and gives it exactly the addresses.
-func EnsureBridge(nl *netlink.Handle, name string, mac net.HardwareAddr, mtu int, addrs []netip.Prefix) (netlink.Link, error) {
+// EnsureBridge makes the bridge or adopts it, and gives it exactly the IPv4 addresses. It has IPv6
+// only if six is valid.
+func EnsureBridge(nl *netlink.Handle, name string, mac net.HardwareAddr, mtu int, addrs []netip.Prefix, six netip.Prefix) (netlink.Link, error) {
 	l, err := nl.LinkByName(name)
 	if NotFound(err) {
 		attrs := netlink.NewLinkAttrs()
@@ -38,7 +39,12 @@ func EnsureBridge(nl *netlink.Handle, name string, mac net.HardwareAddr, mtu int
 			return nil, fmt.Errorf("set MTU of %s: %w", name, err)
 		}
 	}
-	if err := Quiet(name); err != nil {
+	if six.IsValid() {
+		err = enableIPv6(name)
+	} else {
+		err = Quiet(name)
+	}
+	if err != nil {
 		return nil, err
 	}
 	// Strict: a container may only send from an address that is routed to the bridge.
@@ -58,6 +64,9 @@ func EnsureBridge(nl *netlink.Handle, name string, mac net.HardwareAddr, mtu int
 	}
 	if err := nl.LinkSetUp(l); err != nil {
 		return nil, fmt.Errorf("set %s up: %w", name, err)
+	}
+	if six.IsValid() {
+		return l, addIPv6(nl, l, mac, six)
 	}
 	return l, nil
 }

@@ -55,8 +55,8 @@ func hasty(link string) error {
 	return namespace.Sysctl("ipv4/neigh/"+link+"/retrans_time_ms", "100")
 }
 
-// Quiet turns IPv6 off on a link, or on those to come: containers have IPv4 addresses, and
-// the traffic of address configuration on every link would be all it does.
+// Quiet turns IPv6 off on a link, or on those to come: in a network without IPv6,
+// the traffic of address configuration would be all it does.
 func Quiet(link string) error {
 	err := namespace.Sysctl("ipv6/conf/"+link+"/disable_ipv6", "1")
 	if errors.Is(err, os.ErrNotExist) {
@@ -123,4 +123,31 @@ func ToPrefix(n *net.IPNet) netip.Prefix {
 	}
 	ones, _ := n.Mask.Size()
 	return netip.PrefixFrom(a.Unmap(), ones)
+}
+
+// Routed lists what a new network must not hide. IPv6 takes longer: every link has such routes.
+func Routed(nl *netlink.Handle, ipv6 bool) ([]netip.Prefix, error) {
+	const widest = 8 // wider routes stand for the default one, as VPN clients set them
+	family := netlink.FAMILY_V4
+	if ipv6 {
+		family = netlink.FAMILY_ALL
+	}
+	routes, err := nl.RouteListFiltered(family, &netlink.Route{}, netlink.RT_FILTER_TABLE)
+	ours := func(index int) bool {
+		l, err := nl.LinkByIndex(index)
+		return NotFound(err) || err == nil && l.Attrs().Group == Group
+	}
+	var all []netip.Prefix
+	for _, r := range routes {
+		if gateway, _ := netip.AddrFromSlice(r.Gw); gateway.Unmap().Is6() {
+			all = append(all, netip.PrefixFrom(gateway, 128))
+		}
+		switch p := ToPrefix(r.Dst); {
+		case p.Bits() < widest || !p.Addr().IsGlobalUnicast():
+		case p.Addr().Is4() && r.Table != unix.RT_TABLE_LOCAL,
+			p.Addr().Is6() && (r.Type == unix.RTN_UNICAST || r.Type == unix.RTN_LOCAL) && (r.LinkIndex == 0 || !ours(r.LinkIndex)):
+			all = append(all, p)
+		}
+	}
+	return all, err
 }

@@ -67,6 +67,7 @@ type Plug struct {
 	More    []netip.Addr // link-local addresses of the container
 	Route   bool         // its default route goes there
 	MAC     net.HardwareAddr
+	IPv6    IPv6 // zero in a network without it; see ConnectIPv6
 }
 
 // Connect plugs the container in. nl is the host's.
@@ -159,20 +160,28 @@ func Announce(nl *netlink.Handle, link, netns string, address netip.Prefix) erro
 // awaitCarrier waits until a link that is up can carry packets. The kernel sees to that in the
 // background, and until then the link's bridge drops what comes from it.
 func awaitCarrier(nl *netlink.Handle, link string) error {
+	return await(link, func() (bool, error) {
+		l, err := nl.LinkByName(link)
+		return err == nil && l.Attrs().OperState == netlink.OperUp, err
+	})
+}
+
+// await waits for something that the kernel does in the background.
+func await(what string, ready func() (bool, error)) error {
 	const wait, step = time.Second, 200 * time.Microsecond
 	again := time.NewTicker(step)
 	defer again.Stop()
 	for range wait / step {
-		l, err := nl.LinkByName(link)
+		ok, err := ready()
 		if err != nil {
-			return fmt.Errorf("find %s: %w", link, err)
+			return fmt.Errorf("find %s: %w", what, err)
 		}
-		if l.Attrs().OperState == netlink.OperUp {
+		if ok {
 			return nil
 		}
 		<-again.C
 	}
-	return fmt.Errorf("%s isn't ready after %s", link, wait)
+	return fmt.Errorf("%s isn't ready after %s", what, wait)
 }
 
 // SetMTU changes the MTU of a container's link, both ends; inside is the one in its namespace.
@@ -184,6 +193,16 @@ func SetMTU(nl *netlink.Handle, link, netns, inside string, mtu int) error {
 	if err := nl.LinkSetMTU(l, mtu); err != nil {
 		return fmt.Errorf("set MTU of %s: %w", link, err)
 	}
+	return onLink(netns, inside, func(nl *netlink.Handle, l netlink.Link) error {
+		if err := nl.LinkSetMTU(l, mtu); err != nil {
+			return fmt.Errorf("set MTU of %s: %w", inside, err)
+		}
+		return nil
+	})
+}
+
+// onLink calls do with a container's link, on a thread in its namespace.
+func onLink(netns, inside string, do func(*netlink.Handle, netlink.Link) error) error {
 	return namespace.At(netns, func() error {
 		nl, err := namespace.Netlink(unix.NETLINK_ROUTE)
 		if err != nil {
@@ -194,9 +213,6 @@ func SetMTU(nl *netlink.Handle, link, netns, inside string, mtu int) error {
 		if err != nil {
 			return fmt.Errorf("find %s: %w", inside, err)
 		}
-		if err := nl.LinkSetMTU(l, mtu); err != nil {
-			return fmt.Errorf("set MTU of %s: %w", inside, err)
-		}
-		return nil
+		return do(nl, l)
 	})
 }

@@ -32,6 +32,9 @@ type Frame struct {
 	Clients       bool // it answers clients of other hosts' ports through these
 	VNI           uint32
 	VXLANPort     uint16
+	Veths         string               // the host's ends of containers' links
+	Subnets6      map[int]netip.Prefix // of the bridges that have IPv6, by their indexes
+	Uplinks6      []int                // the indexes of links that forward IPv6 for containers only
 }
 
 // Desired is what the kernel's table shall be.
@@ -95,8 +98,8 @@ func (f Frame) chains() []chain {
 			join(toThisHost(), verdict(expr.VerdictJump, "published_ports")),
 		)},
 		{name: "postrouting", kind: nftables.ChainTypeNAT, hook: nftables.ChainHookPostrouting, priority: nftables.ChainPriorityNATSource, rules: f.postrouting()},
-		{name: "forward", kind: nftables.ChainTypeFilter, hook: nftables.ChainHookForward, priority: nftables.ChainPriorityFilter, rules: f.forward()},
-		{name: "input", kind: nftables.ChainTypeFilter, hook: nftables.ChainHookInput, priority: nftables.ChainPriorityFilter, rules: f.input()},
+		{name: "forward", kind: nftables.ChainTypeFilter, hook: nftables.ChainHookForward, priority: nftables.ChainPriorityFilter, rules: append(f.forward6(), f.forward()...)},
+		{name: "input", kind: nftables.ChainTypeFilter, hook: nftables.ChainHookInput, priority: nftables.ChainPriorityFilter, rules: append(f.input6(), f.input()...)},
 		{name: "encapsulate", kind: nftables.ChainTypeFilter, hook: nftables.ChainHookPostrouting, priority: nftables.ChainPriorityMangle, rules: []rule{
 			join(oif(expr.CmpOpEq, f.VXLAN), ofClient(expr.CmpOpNeq), setMark(OverlayMark)), // others get it as they leave
 		}},
@@ -117,7 +120,9 @@ func (f Frame) chains() []chain {
 // else from the containers' resolver.
 func (f Frame) guard() []rule {
 	drop := verdict(expr.VerdictDrop, "")
-	var rules []rule
+	// A bridge hands frames for 01:80:c2:00:00:0x to the host by the port that they came in. They would pass
+	// all rules about bridges, and the port would take router advertisements.
+	rules := []rule{join(iif(expr.CmpOpEq, f.Veths), drop)}
 	for _, link := range []string{f.Bridge, f.VXLAN, f.Users} {
 		rules = append(rules,
 			// The host's loopback, which route_localnet would open.
@@ -308,8 +313,8 @@ func (f Frame) input() []rule {
 func strangers() []rule {
 	then := verdict(expr.VerdictReturn, "")
 	return []rule{
-		join(ofGroup("iifgroup", expr.MetaKeyIIFGROUP), then),
-		join(ofGroup("oifgroup", expr.MetaKeyOIFGROUP), then),
+		join(ofGroup(expr.CmpOpEq, "iifgroup", expr.MetaKeyIIFGROUP), then),
+		join(ofGroup(expr.CmpOpEq, "oifgroup", expr.MetaKeyOIFGROUP), then),
 		// Bridged packets come here, too, if the host filters them. Those of a new bridge wait for
 		// the next repair.
 		join(within(setBridges), then),
@@ -317,9 +322,9 @@ func strangers() []rule {
 	}
 }
 
-func ofGroup(text string, key expr.MetaKey) rule {
-	return rule{fmt.Sprint(text, " ", links.Group), []expr.Any{
+func ofGroup(o expr.CmpOp, text string, key expr.MetaKey) rule {
+	return rule{fmt.Sprint(text, " ", op(o), links.Group), []expr.Any{
 		&expr.Meta{Key: key, Register: 1},
-		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: binaryutil.NativeEndian.PutUint32(links.Group)},
+		&expr.Cmp{Op: o, Register: 1, Data: binaryutil.NativeEndian.PutUint32(links.Group)},
 	}}
 }

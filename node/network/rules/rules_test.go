@@ -46,7 +46,7 @@ func TestElement(t *testing.T) {
 
 func TestRules(t *testing.T) {
 	slice := netip.MustParsePrefix("10.77.3.0/24")
-	f := Frame{Bridge: "br", VXLAN: "vx", Users: "net-*", Slice: slice, Subnets: []netip.Prefix{slice}, Cluster: netip.MustParsePrefix("10.77.0.0/16"), VNI: 7, VXLANPort: 4789, Router: true}
+	f := Frame{Bridge: "br", VXLAN: "vx", Users: "net-*", Veths: "v-*", Slice: slice, Subnets: []netip.Prefix{slice}, Cluster: netip.MustParsePrefix("10.77.0.0/16"), VNI: 7, VXLANPort: 4789, Router: true}
 	text := func(f Frame) string {
 		var b strings.Builder
 		for _, c := range f.chains() {
@@ -59,6 +59,7 @@ func TestRules(t *testing.T) {
 		return b.String()
 	}
 	require.Equal(t, `guard
+  iifname v-* drop
   iifname br ip daddr 127.0.0.0/8 drop
   iifname br ip daddr . meta l4proto . th dport @closed drop
   iifname br fib daddr type local meta l4proto 17 th dport 4789 drop

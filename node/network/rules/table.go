@@ -128,6 +128,9 @@ func (t *Table) replace(c *nftables.Conn, d Desired) error {
 			return err
 		}
 	}
+	if err := d.addSources6(c, kt); err != nil {
+		return err
+	}
 	for _, ch := range d.chains() {
 		ch.add(c, kt)
 	}
@@ -220,7 +223,7 @@ func (d Desired) members() map[string][]nftables.SetElement {
 	}
 	for _, a := range d.Closed {
 		if !a.Addr().Is4() {
-			continue // containers have IPv4 only
+			continue // nodes listen on IPv4 only
 		}
 		for _, proto := range []mobynet.IPProtocol{mobynet.TCP, mobynet.UDP} {
 			_, e := element(ports.Key{Addr: a.Addr(), Proto: proto, Port: a.Port()}, netip.AddrPort{})
