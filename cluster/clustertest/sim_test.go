@@ -313,6 +313,7 @@ func (s *sim) replace(t *testing.T, n int) {
 	s.insist(t, "remove "+old, func(ctx context.Context) error { return s.other(n).RemoveNode(ctx, old, true) })
 	fresh := s.l.Start(old + "x")
 	s.join(t, n, fresh)
+	load(t, fresh.Host) // the lost disk may have had the only copy
 	s.mu.Lock()
 	s.ids[n] = fresh.ID
 	s.mu.Unlock()

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/containerd/errdefs"
 	"github.com/moby/moby/api/types/container"
 	"golang.org/x/sync/errgroup"
 
@@ -264,7 +265,10 @@ func (f *Final) clear(ctx context.Context) []string {
 	for id, s := range whole[1] {
 		i++
 		try, cancel := context.WithTimeout(ctx, 2*OpLimit)
-		if err := f.Whole[1+i%(len(f.Whole)-1)].RemoveContainer(try, id, api.RemoveOptions{Force: true}); err != nil {
+		err := f.Whole[1+i%(len(f.Whole)-1)].RemoveContainer(try, id, api.RemoveOptions{Force: true})
+		// A creation that ended unclear, and that no node has carried out, may give its claim back at any time.
+		onlyClaimed := slices.ContainsFunc(f.all, func(c Container) bool { return c.ID == id && c.Node == 0 })
+		if released := onlyClaimed && errdefs.IsNotFound(err); err != nil && !released {
 			found = append(found, fmt.Sprintf("%.12s %v can't be removed: %v", id, briefly(s), err))
 		}
 		cancel()
