@@ -42,6 +42,7 @@ type TerminalSize struct{ Height, Width uint }
 // StartOptions of a container; DetachKeys exist for attached starts by clients.
 type StartOptions struct {
 	DetachKeys string `query:"detachKeys" doc:"keys that detach"`
+	Checkpoint string `query:"checkpoint" doc:"not supported yet"`
 }
 
 // StopOptions say how a container is asked to end. Signal empty means the

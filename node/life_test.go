@@ -141,6 +141,7 @@ func TestStartTwiceAndRemoveRunning(t *testing.T) {
 	w := newWorld(t)
 	a := w.boot(t, w.handle(0))
 	id := a.create(t, "rr", nil, "forever")
+	require.True(t, errdefs.IsNotImplemented(a.StartContainer(t.Context(), id, api.StartOptions{Checkpoint: "c"})))
 	a.start(t, id)
 	require.True(t, errdefs.IsNotModified(a.StartContainer(t.Context(), id, api.StartOptions{})))
 	err := a.RemoveContainer(t.Context(), id, api.RemoveOptions{})

@@ -18,7 +18,10 @@ import (
 const exitUnknown = 128
 
 // StartContainer implements api.Containers.
-func (n *Node) StartContainer(ctx context.Context, id string, _ api.StartOptions) error {
+func (n *Node) StartContainer(ctx context.Context, id string, o api.StartOptions) error {
+	if o.Checkpoint != "" {
+		return api.NotImplemented("not supported yet: checkpoints")
+	}
 	c, err := n.find(ctx, id)
 	if err != nil {
 		return err
