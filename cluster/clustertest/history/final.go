@@ -20,6 +20,9 @@ import (
 // asks for anything, until all of it agrees.
 const settleLimit = 40 * time.Second
 
+// startLease is how long the catalog keeps the ports of a start whose end it hasn't heard of.
+const startLease = 10 * time.Second
+
 // Final looks at a cluster that is whole and left alone again. Engines are by the numbers
 // of their nodes; the first is none.
 type Final struct {
@@ -249,13 +252,17 @@ func (f *Final) Again(ctx context.Context) []string {
 }
 
 func (f *Final) use(ctx context.Context, e api.Engine, op Op) error {
-	ctx, cancel := context.WithTimeout(ctx, 2*OpLimit)
+	ctx, cancel := context.WithTimeout(ctx, 2*OpLimit+startLease)
 	defer cancel()
 	made, err := e.CreateContainer(ctx, (&Driver{Seed: f.Seed}).Sleeper(op))
 	if err != nil {
 		return err
 	}
-	return e.StartContainer(ctx, made.ID, api.StartOptions{})
+	err = e.StartContainer(ctx, made.ID, api.StartOptions{})
+	if err != nil && strings.Contains(err.Error(), "port is already allocated") && pause(ctx, startLease) {
+		return e.StartContainer(ctx, made.ID, api.StartOptions{})
+	}
+	return err
 }
 
 // clear removes every container there is.
