@@ -81,8 +81,9 @@ func TestShownOutlivesAFailedReport(t *testing.T) {
 		made, err := fake.CreateContainer(t.Context(), api.CreateOptions{Name: "x1", Config: &container.Config{Image: "busybox", Cmd: []string{"sleep", "1000"}}})
 		require.NoError(t, err)
 		require.NotZero(t, p.Shown(t.Context(), made.ID))
-		require.NoError(t, fake.StartContainer(t.Context(), made.ID, api.StartOptions{}))
+		synctest.Wait()
 		s.lose = true
+		require.NoError(t, fake.StartContainer(t.Context(), made.ID, api.StartOptions{}))
 		require.NotZero(t, p.Shown(t.Context(), made.ID))
 		c, err := s.View().Container("x1")
 		require.NoError(t, err)
