@@ -212,6 +212,7 @@ func (r *Router) RemoveImage(ctx context.Context, ref string, o api.ImageRemoveO
 		}
 	}
 	for _, g := range gone {
+		r.untagOlder(ctx, v, g, c.digest)
 		if _, err := r.store.Propose(ctx, catalog.DropRef{Name: g, Digest: c.digest}); err != nil {
 			return out, err
 		}
@@ -221,6 +222,30 @@ func (r *Router) RemoveImage(ctx context.Context, ref string, o api.ImageRemoveO
 		return now == nil || byName && !slices.ContainsFunc(gone, func(name string) bool { return slices.Contains(now.names, name) })
 	})
 	return out, nil
+}
+
+// untagOlder takes a name from the nodes on which it still means an earlier image than the cluster's.
+// Otherwise that image would get the name back.
+func (r *Router) untagOlder(ctx context.Context, v catalog.View, name, digest string) {
+	for _, old := range clusterImages(v) {
+		for id, names := range old.holders {
+			if old.digest == digest || !slices.Contains(names, name) {
+				continue
+			}
+			e, err := r.onNode(ctx, id)
+			if err == nil {
+				_, err = e.RemoveImage(ctx, name, api.ImageRemoveOptions{Force: true})
+			}
+			if err != nil && !errdefs.IsNotFound(err) {
+				r.log.Warn("a node keeps an earlier image under a removed name", "node", r.nodeName(id), "image", name, "err", err)
+				continue
+			}
+			r.await(ctx, settle, func(v catalog.View) bool {
+				now := clusterImages(v)[old.digest]
+				return now == nil || !slices.Contains(now.holders[id], name)
+			})
+		}
+	}
 }
 
 // called are those of an image's tags that a reference stands for: one with a digest
