@@ -122,6 +122,20 @@ func (p *Policy) Image(node string, target, id digest.Digest) error {
 	return Hold(v, n, target.String(), id.String(), "")
 }
 
+// Base finds a private image that has one of these blobs, unless a public image has that too.
+func (p *Policy) Base(blobs []digest.Digest) (catalog.Private, bool) {
+	v := p.view()
+	if len(v.Private()) == 0 {
+		return catalog.Private{}, false
+	}
+	for _, b := range blobs {
+		if in, public := p.owners(v.Private(), b); !public && len(in) > 0 {
+			return in[0], true
+		}
+	}
+	return catalog.Private{}, false
+}
+
 // Hold says, by a nil error, that a node may hold an image with that digest and ID, both
 // as in catalog.Private; PermissionDenied otherwise, and the text says who may. name is
 // what to call the image; a name or the digest if empty.
@@ -155,14 +169,21 @@ func (p *Policy) decide(v catalog.View, n catalog.Node, blob digest.Digest) (kno
 	if len(records) == 0 {
 		return true, nil
 	}
+	in, public := p.owners(records, blob)
+	if public || len(in) == 0 || slices.ContainsFunc(in, func(r catalog.Private) bool { return r.Admits(n) }) {
+		return public || len(in) > 0, nil
+	}
+	return true, api.Errorf(errdefs.ErrPermissionDenied, "blob %s is part of image %s, which is private to %s: %s may not have it", blob, nameOf(v, in[0]), Who(v, in[0]), n.Name)
+}
+
+// owners are the private images that a blob belongs to; public says that a public one has it, too.
+func (p *Policy) owners(records []catalog.Private, blob digest.Digest) (in []catalog.Private, public bool) {
 	parts := p.partsOf(records)
-	var in []catalog.Private // the private images that the blob belongs to
 	for _, r := range records {
 		if parts[digest.Digest(r.Digest)].has(blob) {
 			in = append(in, r)
 		}
 	}
-	public := false
 	p.images.EachImage(func(target, id digest.Digest, blobs []digest.Digest) bool {
 		if !slices.Contains(blobs, blob) {
 			return true
@@ -176,10 +197,7 @@ func (p *Policy) decide(v catalog.View, n catalog.Node, blob digest.Digest) (kno
 		}
 		return !public
 	})
-	if public || len(in) == 0 || slices.ContainsFunc(in, func(r catalog.Private) bool { return r.Admits(n) }) {
-		return public || len(in) > 0, nil
-	}
-	return true, api.Errorf(errdefs.ErrPermissionDenied, "blob %s is part of image %s, which is private to %s: %s may not have it", blob, nameOf(v, in[0]), Who(v, in[0]), n.Name)
+	return in, public
 }
 
 // partsOf are the blobs of private images, as far as is known here.

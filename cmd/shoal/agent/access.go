@@ -38,6 +38,10 @@ func (a *Agent) peerHandler() http.Handler {
 	builds.Handle("/builds/", a.builder.Peers())
 	builds.Handle("/builds/placement/", a.placer.Peers())
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if (r.URL.Path == "/builds/keys" || strings.HasPrefix(r.URL.Path, "/builds/results")) && !a.sharesCache(r.RemoteAddr) {
+			w.WriteHeader(http.StatusNoContent) // as if nothing was built here
+			return
+		}
 		if strings.HasPrefix(r.URL.Path, "/builds/") {
 			builds.ServeHTTP(w, r)
 			return

@@ -26,6 +26,7 @@ import (
 
 	"github.com/shoal-engine/shoal/api"
 	"github.com/shoal-engine/shoal/api/server"
+	"github.com/shoal-engine/shoal/cluster/catalog"
 	"github.com/shoal-engine/shoal/node/builder"
 	"github.com/shoal-engine/shoal/node/builder/placement"
 	"github.com/shoal-engine/shoal/node/image/content"
@@ -124,6 +125,15 @@ func (a *Agent) serveSync(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
+// sharesCache says whether a node may reuse this one's build steps. They may be stages of any private
+// image that this node may hold.
+func (a *Agent) sharesCache(node string) bool {
+	v := a.cluster.Reader().View()
+	self, _ := v.Node(a.id)
+	other, _ := v.Node(node)
+	return !slices.ContainsFunc(v.Private(), func(p catalog.Private) bool { return p.Admits(self) && !p.Admits(other) })
+}
+
 // serveOthers lists the hosts that may have built something.
 func (a *Agent) serveOthers(w http.ResponseWriter, _ *http.Request) {
 	others := slices.DeleteFunc(a.members(), func(id string) bool { return id == a.id })
@@ -191,6 +201,12 @@ func (n builtNames) Put(ctx context.Context, name reference.NamedTagged, target 
 	name, err := finalName(name)
 	if err != nil {
 		return "", err
+	}
+	// A public result would give the layers of a private base to every node.
+	if base, private := n.a.policy.Base(parts); private && base.Digest != target.String() {
+		if err := n.propose(ctx, catalog.SetPrivate{Private: catalog.Private{Digest: target.String(), Nodes: base.Nodes, Tags: base.Tags}}); err != nil {
+			return "", err
+		}
 	}
 	p, foreign := n.foreign(ctx, target)
 	if name.Name() == unnamedBuild {
