@@ -67,6 +67,7 @@ func choose(ctx context.Context, t tree, c ocispec.ImageConfig, keep []string) (
 func systemDirs(t tree) []string {
 	var dirs []string
 	files := append([]string{"/etc/ld.so.conf"}, t.glob("/etc/ld-musl-*.path")...)
+	includes := 0
 	for i := 0; i < min(len(files), maxSearch) && len(dirs) < maxSearch; i++ {
 		for line := range strings.Lines(string(read(t.open(files[i]), 0, maxConfig))) {
 			line, _, _ = strings.Cut(line, "#")
@@ -78,7 +79,7 @@ func systemDirs(t tree) []string {
 			if !path.IsAbs(words[1]) {
 				words[1] = path.Join(path.Dir(files[i]), words[1])
 			}
-			if len(files) < maxSearch {
+			if includes++; includes < maxSearch && len(files) < maxSearch {
 				files = append(files, t.glob(words[1])...)
 			}
 		}
