@@ -18,7 +18,7 @@ LINT       := bin/golangci-lint-v2.15.0
 # Go compiles as the user; the tests themselves make namespaces and containers as root.
 # Some run go: it leaves nothing of root's in the user's build cache.
 ASROOT     := $(if $(SUDO),-exec 'sudo -E -H env "PATH=$(PATH)" "GOMODCACHE=$(shell $(GO) env GOMODCACHE)"')
-TESTFLAGS  ?= -shuffle=on -timeout 15m $(ASROOT)
+TESTFLAGS  ?= -shuffle=on -timeout 25m $(ASROOT)
 COMPOSE    := bin/docker-compose-v5.5.1
 BUILDX     := bin/docker-buildx-v0.37.0
 BUILDKITD  := bin/buildkitd-v0.33.1

@@ -1,7 +1,6 @@
 package integration
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"os/exec"
@@ -49,11 +48,7 @@ func succeeded(t *testing.T, r result) string {
 // imageName is an image name nobody else has, removed with the test.
 func imageName(t *testing.T) string {
 	s := fmt.Sprintf("image%d", shared.counter.Add(1))
-	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-		defer cancel()
-		_ = shared.command(ctx, 1, "rmi", "-f", s).Run()
-	})
+	forget(t, s)
 	return s
 }
 
@@ -97,6 +92,47 @@ CMD cat /hello /who
 			require.Equal(t, "unnamed", ok(t, 1, "run", "--rm", id))
 		})
 	}
+}
+
+// TestClassicBuildTakesWhatItIsGiven: its own files, however alike another build's are, their modes, and limits.
+func TestClassicBuildTakesWhatItIsGiven(t *testing.T) {
+	t.Setenv("DOCKER_BUILDKIT", "0")
+	unpackBuilder(t, 1)
+	for _, word := range []string{"one", "two"} {
+		dir := directory(t, map[string]string{"word": word, "Dockerfile": "FROM busybox\nCOPY word /\nRUN echo $(cat /word) $(stat -c %a /word) $(ulimit -n)\n"})
+		file := filepath.Join(dir, "word")
+		require.NoError(t, os.Chmod(file, os.ModeSetuid|0o755))
+		require.NoError(t, os.Chtimes(file, time.Unix(1, 0), time.Unix(1, 0)))
+		require.Contains(t, ok(t, 1, "build", "--no-cache", "--ulimit", "nofile=99", "-m", "200m", "-t", imageName(t), dir), word+" 4755 99")
+	}
+}
+
+// TestRemovedNameStaysAway although another host had an earlier build under it.
+func TestRemovedNameStaysAway(t *testing.T) {
+	image := imageName(t)
+	for n := 1; n <= 2; n++ {
+		succeeded(t, build(t, n, map[string]string{"Dockerfile": fmt.Sprintf("FROM busybox\nLABEL %s=%d\n", image, n)}, "-t", image, "--add-host", "h:host-gateway"))
+	}
+	ok(t, 3, "rmi", image)
+	builtOn(t, shared.lab, 0, image)
+}
+
+// TestBuildsKeepImagesPrivate: a node gets a private image's files neither with what is built on it nor
+// from the cache.
+func TestBuildsKeepImagesPrivate(t *testing.T) {
+	t.Parallel()
+	l := own(t, 2)
+	dockerAt(t, l.Socket(1), "load", "-q", "-i", shared.busybox)
+	built := func(n int, image, dockerfile string) string {
+		dockerAt(t, l.Socket(n), "build", "-t", image, directory(t, map[string]string{"Dockerfile": dockerfile}))
+		return dockerAt(t, l.Socket(n), "run", "--rm", "-e", fmt.Sprint("constraint:node==node", n), image, "cat", "/secret")
+	}
+	const stage = "FROM busybox AS a\nRUN cat /proc/sys/kernel/random/uuid >/secret\n"
+	secret := built(1, "base", stage+"FROM busybox\nCOPY --from=a /secret /secret\n")
+	succeeded(t, shoalOn(t, l, 1, "image", "private", "base", "--node", "node1"))
+	require.Equal(t, secret, built(1, "derived", "FROM base\nRUN touch /more\n"))
+	require.Contains(t, onCluster(t, l, 1, "run", "--rm", "-e", "constraint:node==node2", "derived", "true").err, "is private to node1")
+	require.NotEqual(t, secret, built(2, "stage", stage))
 }
 
 // TestBuildStepsAreContainers: a step reaches what containers do, and not more: neither the registry

@@ -25,6 +25,7 @@ func builtOn(t *testing.T, l *lab.Lab, node int, image string) {
 }
 
 func TestBuildConstraints(t *testing.T) {
+	unpackBuilder(t, 2)
 	for i, failure := range []string{"returned a non-zero code: 7", "exit code: 7"} {
 		t.Setenv("DOCKER_BUILDKIT", fmt.Sprint(i))
 		image := imageName(t)
@@ -45,6 +46,7 @@ func TestBuildConstraints(t *testing.T) {
 
 // TestSameBuildsAtOnce do the work once, on whichever hosts they are asked for.
 func TestSameBuildsAtOnce(t *testing.T) {
+	allReady(t, shared.lab)
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	step, image := endlessStep(), name(t)
@@ -78,7 +80,9 @@ func TestSameBuildsAtOnce(t *testing.T) {
 // TestComposeBuildsOnThreeHosts builds each service on one host and runs it on another. Two share
 // their context, and one is based on a service with another context.
 func TestComposeBuildsOnThreeHosts(t *testing.T) {
-	unpackBuilder(t, 1)
+	for n := 1; n <= 3; n++ {
+		unpackBuilder(t, n)
+	}
 	project := name(t)
 	other := directory(t, map[string]string{"word": "other", "Dockerfile": "FROM base\nCOPY word /more\nRUN cat /more >>/word\n"})
 	dir := directory(t, map[string]string{

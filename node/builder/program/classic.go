@@ -3,6 +3,7 @@ package main
 import (
 	"archive/tar"
 	"bufio"
+	"cmp"
 	"compress/bzip2"
 	"compress/gzip"
 	"context"
@@ -17,6 +18,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/docker/go-units"
 	controlapi "github.com/moby/buildkit/api/services/control"
 	"github.com/moby/buildkit/client"
 	"github.com/moby/buildkit/exporter/containerimage/exptypes"
@@ -147,7 +149,34 @@ func frontendAttrs(q url.Values) (map[string]string, error) {
 	for _, host := range q["extrahosts"] {
 		attrs["add-hosts"] = strings.TrimPrefix(attrs["add-hosts"]+","+strings.Replace(host, ":", "=", 1), ",")
 	}
-	return attrs, nil
+	return attrs, addLimits(attrs, q)
+}
+
+// addLimits passes on the limits of build steps, and refuses options that would have no effect.
+func addLimits(attrs map[string]string, q url.Values) error {
+	for _, k := range []string{"squash", "cgroupparent"} {
+		if truth(q.Get(k)) {
+			return fmt.Errorf("not supported yet: the build option %s", k)
+		}
+	}
+	for _, k := range []string{"memory", "memswap", "cpushares", "cpuperiod", "cpuquota", "shmsize"} {
+		if v := q.Get(k); truth(v) {
+			attrs[strings.Replace(k, "shmsize", "shm-size", 1)] = v
+		}
+	}
+	for _, k := range []string{"cpusetcpus", "cpusetmems"} { // 0 is a value
+		if v := q.Get(k); v != "" {
+			attrs[k] = v
+		}
+	}
+	var ulimits []units.Ulimit
+	if err := json.Unmarshal([]byte(cmp.Or(q.Get("ulimits"), "null")), &ulimits); err != nil {
+		return fmt.Errorf("invalid ulimits: %w", err)
+	}
+	for _, u := range ulimits {
+		attrs["ulimit"] = strings.TrimPrefix(attrs["ulimit"]+","+u.String(), ",")
+	}
+	return nil
 }
 
 func truth(s string) bool { return s != "" && s != "0" && !strings.EqualFold(s, "false") }
@@ -156,7 +185,9 @@ func truth(s string) bool { return s != "" && s != "0" && !strings.EqualFold(s, 
 func (b *builder) buildOfFiles(ctx context.Context, q url.Values, body io.Reader, attrs map[string]string, out io.Writer) (id string, err error) {
 	o := client.SolveOpt{
 		Ref: q.Get("buildid"), Frontend: "dockerfile.v0", FrontendAttrs: attrs,
-		Exports: []client.ExportEntry{{Type: "moby", Attrs: map[string]string{"name": strings.Join(q["t"], ",")}}},
+		// With one key for all, BuildKit would reuse another build's file of the same name, size and time.
+		SharedKey: identity.NewID(),
+		Exports:   []client.ExportEntry{{Type: "moby", Attrs: map[string]string{"name": strings.Join(q["t"], ",")}}},
 	}
 	if remote := q.Get("remote"); remote != "" {
 		attrs["context"] = remote
@@ -272,7 +303,7 @@ func put(root *os.Root, h *tar.Header, from io.Reader) error {
 	if err := root.MkdirAll(filepath.Dir(name), 0o755); err != nil {
 		return err
 	}
-	mode := h.FileInfo().Mode().Perm()
+	mode := h.FileInfo().Mode() & (os.ModePerm | os.ModeSetuid | os.ModeSetgid | os.ModeSticky)
 	switch h.Typeflag {
 	case tar.TypeDir:
 		return errors.Join(root.MkdirAll(name, 0o755), root.Chmod(name, mode))

@@ -169,8 +169,8 @@ func (b *builder) newWorker(ctx context.Context, o options) (*base.Worker, error
 	if overlayutils.Supported(o.root) != nil {
 		layers = runc.SnapshotterFactory{Name: "native", New: native.NewSnapshotter}
 	}
-	// Clients take the engine for Docker's own by this label.
-	labels := map[string]string{"org.mobyproject.buildkit.worker.moby.host-gateway-ip": ""}
+	// Clients take the engine for Docker's own by this label. The name server is on the gateway.
+	labels := map[string]string{"org.mobyproject.buildkit.worker.moby.host-gateway-ip": strings.Join(o.dns, ",")}
 	opt, err := runc.NewWorkerOpt(o.root, layers, false, oci.ProcessSandbox, labels, nil, netproviders.Opt{Mode: "host"},
 		&oci.DNSConfig{Nameservers: o.dns}, o.runc, "", false, nil, "", steps.Cgroup(o.root), nil)
 	if err != nil {
@@ -180,7 +180,8 @@ func (b *builder) newWorker(ctx context.Context, o options) (*base.Worker, error
 	opt.NetworkProviders[pb.NetMode_UNSET] = networks{b.engine, semaphore.NewWeighted(maxPlaces)}
 	delete(opt.NetworkProviders, pb.NetMode_HOST)
 	opt.RegistryHosts = b.registries
-	opt.GCPolicy = []client.PruneInfo{{All: true, KeepDuration: 14 * 24 * 3600 * 1e9, MaxUsedSpace: 20 << 30}}
+	// Two rules: one with both conditions removes only what meets both.
+	opt.GCPolicy = []client.PruneInfo{{All: true, KeepDuration: 14 * 24 * 3600 * 1e9}, {All: true, MaxUsedSpace: 20 << 30}}
 	return base.NewWorker(ctx, opt)
 }
 

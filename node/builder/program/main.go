@@ -50,6 +50,8 @@ type options struct {
 }
 
 func run(ctx context.Context, o options) error {
+	// Steps must not inherit the agent's protection from the OOM killer. Only lowering the score can fail.
+	_ = os.WriteFile("/proc/self/oom_score_adj", []byte("0"), 0)
 	b, err := newBuilder(ctx, o)
 	if err != nil {
 		return err

@@ -45,7 +45,7 @@ func keyOf(m *pb.Meta, p *pb.Platform) digest.Digest {
 		}
 		return ""
 	})
-	if key == noKey {
+	if strings.EqualFold(key, noKey) {
 		key = rand.Text()
 	}
 	return digest.FromString(strings.Join([]string{"shoal.cache-key", p.GetOS(), p.GetArchitecture(), p.GetVariant(), key}, "\x00"))
