@@ -458,7 +458,7 @@ func TestInventedHardwareAddresses(t *testing.T) {
 		entries, err := h.nl.NeighList(0, unix.AF_BRIDGE)
 		require.NoError(t, err)
 		for _, e := range entries {
-			if e.HardwareAddr[0] == 0x06 {
+			if e.HardwareAddr[0] == 0x06 && e.HardwareAddr[1] == 0 { // the random address of a link may begin with 06, too
 				n++
 			}
 		}
